@@ -27,11 +27,11 @@ func (m *Monitor) beat() {
 		m.load.Store(load)
 		err := m.sendHeartbeat(seq, load)
 		switch {
-		case m.ctx.Err() != nil:
-			return
 		case err == nil:
 			answered = m.cfg.Now()
 			m.beats.answered.Add(1)
+		case m.ctx.Err() != nil:
+			return
 		case m.cfg.Now().Sub(answered) >= m.cfg.Table.Window:
 			answered = m.cfg.Now()
 			m.cfg.Host.OnUnanswered()
