@@ -30,12 +30,18 @@ var copyKinds = []kind{
 		n.crash(0)
 		n.start()
 		over := false
-		in.w.queue.put(in.w.now+time.Duration(f.Amount)*time.Millisecond, func() {
-			if !over && n.process != nil && !n.process.stopping && n.startRecorded() {
+		var replace func()
+		replace = func() {
+			switch {
+			case over || n.process == nil || n.process.stopping:
+			case !n.recordStart():
+				in.w.queue.put(in.w.now+staleCopyRetry, replace)
+			default:
 				n.crash(0)
 				n.startStaleCopy(old)
 			}
-		})
+		}
+		in.w.queue.put(in.w.now+time.Duration(f.Amount)*time.Millisecond, replace)
 		return func() {
 			over = true
 			restart(n)
@@ -107,13 +113,16 @@ func (to *peerIdentity) admit(from *peerIdentity) bool {
 	return true
 }
 
-// startRecorded reports whether all other nodes have recorded the node's newest start. A stale copy could form an undetected majority with a node that has
-// not. Nodes without a common range count too: the copy's log may still add a replica there.
-func (n *node) startRecorded() bool {
+// recordStart connects the node to all others, and reports whether they have recorded its newest start. A stale copy could form an undetected majority with a
+// node that has not. Nodes without a common range count too: the copy's log may still add a replica there.
+func (n *node) recordStart() bool {
 	newest := lineage.Newest(n.process.identity.lineage)
 	for _, o := range n.w.nodes {
 		if o == n {
 			continue
+		}
+		if o.process != nil {
+			o.process.identity.admit(n.process.identity)
 		}
 		d, ok := o.disk.(*mapDisk)
 		if !ok {
@@ -134,6 +143,9 @@ type staleCopy struct {
 	driver      *store.Stepped
 	nextSupport base.Instant // time of the next support step
 }
+
+// staleCopyRetry is the interval at which the fault restore-copy checks whether the other nodes have recorded the node's start.
+const staleCopyRetry = 100 * time.Millisecond
 
 // staleCopyStep is the time between two steps of a stale copy.
 const staleCopyStep = time.Millisecond
