@@ -42,7 +42,7 @@ func Serve(ctx context.Context, socket string, s Storage) error {
 	if err := os.Chmod(socket, 0o600); err != nil {
 		return errors.Join(err, l.Close())
 	}
-	a := &agent{storage: s, leads: make(map[ID]*right), idle: make(chan struct{}, 1)}
+	a := &agent{storage: s, leads: make(map[ID]*right), idle: make(chan struct{}, 1), notices: newNotices()}
 	server := grpc.NewServer()
 	agentpb.RegisterAgentServer(server, a)
 	ended := make(chan error, 1)
@@ -63,6 +63,7 @@ func Serve(ctx context.Context, socket string, s Storage) error {
 type agent struct {
 	agentpb.UnimplementedAgentServer
 	storage Storage
+	notices *notices
 	until   atomic.Uint64 // CLOCK_BOOTTIME
 	idle    chan struct{} // capacity 1: no copy leads any more
 
@@ -218,12 +219,12 @@ func (a *agent) Follow(ctx context.Context, req *agentpb.FollowRequest) (*agentp
 	if err := a.attached(); err != nil {
 		return nil, err
 	}
-	return &agentpb.FollowResponse{}, a.storage.Follow(ctx, copyFromProto(req.Copy))
+	return &agentpb.FollowResponse{}, a.storage.Follow(ctx, a.notices.attach(copyFromProto(req.Copy)))
 }
 
 // Lead implements agentpb.AgentServer. The copy serves when the node has lent it the right.
 func (a *agent) Lead(ctx context.Context, req *agentpb.LeadRequest) (*agentpb.LeadResponse, error) {
-	c := copyFromProto(req.Copy)
+	c := a.notices.attach(copyFromProto(req.Copy))
 	r := &right{epoch: c.Epoch}
 	a.mu.Lock()
 	attached := a.session != 0
@@ -286,7 +287,8 @@ func (a *agent) Status(ctx context.Context, req *agentpb.StatusRequest) (*agentp
 	all, err := a.storage.Status(ctx, ids...)
 	resp := &agentpb.StatusResponse{}
 	for i := range all {
-		c := &agentpb.CopyStatus{Shard: uint32(all[i].ID), Held: heldToProto(&all[i].Held), Bytes: all[i].Bytes}
+		c := &agentpb.CopyStatus{Shard: uint32(all[i].ID), Held: heldToProto(&all[i].Held), Bytes: all[i].Bytes, Requests: all[i].Requests,
+			CopyMicros: all[i].CopyTime.Microseconds(), Failure: all[i].Failure, SetAside: all[i].SetAside, Leader: all[i].Leader, Term: uint64(all[i].Term)}
 		for _, f := range all[i].Followers {
 			c.Followers = append(c.Followers, &agentpb.Follower{Replica: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: f.BytesLeft})
 		}
@@ -310,7 +312,7 @@ func memberFromProto(m *agentpb.Member) Member {
 func copyFromProto(c *agentpb.Copy) Copy {
 	out := Copy{
 		Group: c.GetGroup(), ID: ID(c.GetShard()), Replica: c.GetReplica(), Epoch: Epoch(c.GetEpoch()), History: c.GetHistory(), Leader: memberFromProto(c.GetLeader()),
-		Generation: c.GetGeneration(), Lost: c.GetLost(),
+		Generation: c.GetGeneration(), Lost: c.GetLost(), Async: c.GetAsync(),
 	}
 	for _, m := range c.GetMembers() {
 		out.Members = append(out.Members, memberFromProto(m))

@@ -4,16 +4,23 @@
 // that holds copies. The guarantee is that at most one copy of a shard may serve at any time, and that a new leader has every write that a majority of the
 // copies had acknowledged.
 //
-//	node, err := cairn.Start(cairn.Config{
+//	node, err := cairn.Start(ctx, cairn.Config{
 //		Store:  "data/cairn",
 //		Shards: []cairn.ShardGroup{{Name: "orders", Endpoint: "10.0.0.1:7500", Storage: db}},
 //	})
 //
 // examples/shardkv is a small database that is written this way.
+//
+// # Databases that elect their own leaders
+//
+// In a group that was created with --election database, Cairn places the members and publishes the leader that the database reports in Status.Leader. It never
+// calls Fence or Lead. It calls Follow on every member whenever the shard changes: at Epoch 0 the members form a new shard, and later they join the existing
+// one. It calls Confirm on the leader to change the database's configuration, and Yield to transfer the leadership.
 package shard
 
 import (
 	"context"
+	"time"
 
 	"go.etcd.io/raft/v3/quorum"
 )
@@ -58,6 +65,12 @@ type Copy struct {
 	// Leads reports whether the copy may serve clients at Epoch now. It reads a clock and sends no message. Check it before each write, and before and after
 	// each read: Cairn balances the load by the number of checks. It is set for Lead only.
 	Leads func() bool
+	// Async is set if the leader acknowledges a write alone, after it has synced it and checked Leads again. Lead and Confirm still wait for a majority. A follower
+	// sets aside the records that a new leader lacks, and reports them in Status.SetAside.
+	Async bool
+	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside or Leader changes, and when a follower catches up or falls behind. It does
+	// not block. It is set for Follow and Lead.
+	Notify func()
 }
 
 // Committed returns the highest offset that enough members have acknowledged, given what each of them has.
@@ -110,8 +123,20 @@ type Status struct {
 	ID    ID
 	Held  Held
 	Bytes int64
+	// Requests counts the requests that the copy has served without a call of Copy.Leads, since any fixed time. Optional.
+	Requests uint64
+	// CopyTime estimates how long it takes to build another copy. Optional: by default Cairn derives it from Bytes and the rate limit of copying.
+	CopyTime time.Duration
 	// Followers is set on the leader: what each other member still lacks.
 	Followers []Follower
+	// Failure is the reason why the copy has stopped leading or following, such as "disk full". The next successful Fence, Follow or Lead clears it. Cairn ends
+	// the epoch of a failed leader, and calls Follow again on a failed follower.
+	Failure string
+	// SetAside describes the latest records that the copy has set aside (see Copy.Async), and where to find them. Cairn records each new text as an event.
+	SetAside string
+	// Leader is the replica that leads according to this copy, or 0, and Term is its epoch. Only a database that elects its own leaders sets them.
+	Leader uint64
+	Term   Epoch
 }
 
 // Follower is a copy as its leader sees it.
@@ -131,6 +156,8 @@ type Storage interface {
 	Fence(ctx context.Context, id ID, e Epoch) (Held, error)
 	// Follow makes the copy follow c.Leader at c.Epoch, which implies Fence. It creates the copy if there is none. The copy discards records that the leader does
 	// not have, or copies the data again. Follow returns when the epoch is accepted; the rest happens in the background.
+	//
+	// To refuse a copy, return an error with the reason. If a new copy fails repeatedly, Cairn chooses another node, and cairn shard why shows the reason.
 	Follow(ctx context.Context, c Copy) error
 	// Lead opens the copy for clients at c.Epoch, which implies Fence. First it writes a record of that epoch and waits until enough members have acknowledged it,
 	// and with it everything before. Lead is repeated at the same epoch if Yield fails.
@@ -143,4 +170,14 @@ type Storage interface {
 	Drop(ctx context.Context, id ID) error
 	// Status returns the state of the given copies, or of all. It leaves out copies that do not exist.
 	Status(ctx context.Context, ids ...ID) ([]Status, error)
+}
+
+// Throttler is an optional interface of a Storage. It lets Cairn limit the rate of copying, and pause copying while it slows down the database's clients.
+type Throttler interface {
+	// Latency returns a high percentile of the duration of client requests on this node since the previous call, or 0 if there were none. Cairn calls it about
+	// once a second while shards are in use.
+	Latency(ctx context.Context) (time.Duration, error)
+	// LimitCopying limits the total rate at which this node sends and receives the existing data of new copies. 0 pauses copying. The limit does not apply to the
+	// replication of new writes.
+	LimitCopying(ctx context.Context, bytesPerSecond int64) error
 }

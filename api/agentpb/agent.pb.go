@@ -521,6 +521,7 @@ type Copy struct {
 	Members       []*Member              `protobuf:"bytes,7,rep,name=members,proto3" json:"members,omitempty"`
 	Generation    uint64                 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`
 	Lost          bool                   `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`
+	Async         bool                   `protobuf:"varint,10,opt,name=async,proto3" json:"async,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -614,6 +615,13 @@ func (x *Copy) GetGeneration() uint64 {
 func (x *Copy) GetLost() bool {
 	if x != nil {
 		return x.Lost
+	}
+	return false
+}
+
+func (x *Copy) GetAsync() bool {
+	if x != nil {
+		return x.Async
 	}
 	return false
 }
@@ -1308,6 +1316,12 @@ type CopyStatus struct {
 	Held          *Held                  `protobuf:"bytes,2,opt,name=held,proto3" json:"held,omitempty"`
 	Bytes         int64                  `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	Followers     []*Follower            `protobuf:"bytes,4,rep,name=followers,proto3" json:"followers,omitempty"`
+	Requests      uint64                 `protobuf:"varint,5,opt,name=requests,proto3" json:"requests,omitempty"`
+	CopyMicros    int64                  `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"`
+	Failure       string                 `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"`
+	SetAside      string                 `protobuf:"bytes,8,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
+	Leader        uint64                 `protobuf:"varint,9,opt,name=leader,proto3" json:"leader,omitempty"`
+	Term          uint64                 `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1370,6 +1384,48 @@ func (x *CopyStatus) GetFollowers() []*Follower {
 	return nil
 }
 
+func (x *CopyStatus) GetRequests() uint64 {
+	if x != nil {
+		return x.Requests
+	}
+	return 0
+}
+
+func (x *CopyStatus) GetCopyMicros() int64 {
+	if x != nil {
+		return x.CopyMicros
+	}
+	return 0
+}
+
+func (x *CopyStatus) GetFailure() string {
+	if x != nil {
+		return x.Failure
+	}
+	return ""
+}
+
+func (x *CopyStatus) GetSetAside() string {
+	if x != nil {
+		return x.SetAside
+	}
+	return ""
+}
+
+func (x *CopyStatus) GetLeader() uint64 {
+	if x != nil {
+		return x.Leader
+	}
+	return 0
+}
+
+func (x *CopyStatus) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
 type Follower struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Replica       uint64                 `protobuf:"varint,1,opt,name=replica,proto3" json:"replica,omitempty"`
@@ -1430,6 +1486,246 @@ func (x *Follower) GetBytesLeft() int64 {
 	return 0
 }
 
+type WatchRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchRequest) Reset() {
+	*x = WatchRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchRequest) ProtoMessage() {}
+
+func (x *WatchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
+func (*WatchRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{27}
+}
+
+type WatchResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shards        []uint32               `protobuf:"varint,1,rep,packed,name=shards,proto3" json:"shards,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchResponse) Reset() {
+	*x = WatchResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchResponse) ProtoMessage() {}
+
+func (x *WatchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
+func (*WatchResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *WatchResponse) GetShards() []uint32 {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+type LatencyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LatencyRequest) Reset() {
+	*x = LatencyRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LatencyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LatencyRequest) ProtoMessage() {}
+
+func (x *LatencyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LatencyRequest.ProtoReflect.Descriptor instead.
+func (*LatencyRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{29}
+}
+
+type LatencyResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Micros        int64                  `protobuf:"varint,1,opt,name=micros,proto3" json:"micros,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LatencyResponse) Reset() {
+	*x = LatencyResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LatencyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LatencyResponse) ProtoMessage() {}
+
+func (x *LatencyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LatencyResponse.ProtoReflect.Descriptor instead.
+func (*LatencyResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *LatencyResponse) GetMicros() int64 {
+	if x != nil {
+		return x.Micros
+	}
+	return 0
+}
+
+type LimitCopyingRequest struct {
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	BytesPerSecond int64                  `protobuf:"varint,1,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *LimitCopyingRequest) Reset() {
+	*x = LimitCopyingRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LimitCopyingRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LimitCopyingRequest) ProtoMessage() {}
+
+func (x *LimitCopyingRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LimitCopyingRequest.ProtoReflect.Descriptor instead.
+func (*LimitCopyingRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *LimitCopyingRequest) GetBytesPerSecond() int64 {
+	if x != nil {
+		return x.BytesPerSecond
+	}
+	return 0
+}
+
+type LimitCopyingResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LimitCopyingResponse) Reset() {
+	*x = LimitCopyingResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LimitCopyingResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LimitCopyingResponse) ProtoMessage() {}
+
+func (x *LimitCopyingResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LimitCopyingResponse.ProtoReflect.Descriptor instead.
+func (*LimitCopyingResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{32}
+}
+
 var File_api_agentpb_agent_proto protoreflect.FileDescriptor
 
 const file_api_agentpb_agent_proto_rawDesc = "" +
@@ -1463,7 +1759,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\bendpoint\x18\x03 \x01(\tR\bendpoint\x12\x14\n" +
 	"\x05voter\x18\x04 \x01(\bR\x05voter\x12\x18\n" +
 	"\ajoining\x18\x05 \x01(\bR\ajoining\x12\x18\n" +
-	"\aleaving\x18\x06 \x01(\bR\aleaving\"\x92\x02\n" +
+	"\aleaving\x18\x06 \x01(\bR\aleaving\"\xa8\x02\n" +
 	"\x04Copy\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x18\n" +
@@ -1475,7 +1771,9 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\b \x01(\x04R\n" +
 	"generation\x12\x12\n" +
-	"\x04lost\x18\t \x01(\bR\x04lost\"\xbe\x01\n" +
+	"\x04lost\x18\t \x01(\bR\x04lost\x12\x14\n" +
+	"\x05async\x18\n" +
+	" \x01(\bR\x05async\"\xbe\x01\n" +
 	"\x04Held\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
@@ -1508,18 +1806,35 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\x9a\x01\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xba\x02\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
 	"\x04held\x18\x02 \x01(\v2\x14.cairn.agent.v1.HeldR\x04held\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x126\n" +
-	"\tfollowers\x18\x04 \x03(\v2\x18.cairn.agent.v1.FollowerR\tfollowers\"`\n" +
+	"\tfollowers\x18\x04 \x03(\v2\x18.cairn.agent.v1.FollowerR\tfollowers\x12\x1a\n" +
+	"\brequests\x18\x05 \x01(\x04R\brequests\x12\x1f\n" +
+	"\vcopy_micros\x18\x06 \x01(\x03R\n" +
+	"copyMicros\x12\x18\n" +
+	"\afailure\x18\a \x01(\tR\afailure\x12\x1b\n" +
+	"\tset_aside\x18\b \x01(\tR\bsetAside\x12\x16\n" +
+	"\x06leader\x18\t \x01(\x04R\x06leader\x12\x12\n" +
+	"\x04term\x18\n" +
+	" \x01(\x04R\x04term\"`\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +
 	"\n" +
-	"bytes_left\x18\x03 \x01(\x03R\tbytesLeft2\xcc\x05\n" +
+	"bytes_left\x18\x03 \x01(\x03R\tbytesLeft\"\x0e\n" +
+	"\fWatchRequest\"'\n" +
+	"\rWatchResponse\x12\x16\n" +
+	"\x06shards\x18\x01 \x03(\rR\x06shards\"\x10\n" +
+	"\x0eLatencyRequest\")\n" +
+	"\x0fLatencyResponse\x12\x16\n" +
+	"\x06micros\x18\x01 \x01(\x03R\x06micros\"?\n" +
+	"\x13LimitCopyingRequest\x12(\n" +
+	"\x10bytes_per_second\x18\x01 \x01(\x03R\x0ebytesPerSecond\"\x16\n" +
+	"\x14LimitCopyingResponse2\xbb\a\n" +
 	"\x05Agent\x12G\n" +
 	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12G\n" +
 	"\x06Detach\x12\x1d.cairn.agent.v1.DetachRequest\x1a\x1e.cairn.agent.v1.DetachResponse\x12A\n" +
@@ -1530,7 +1845,10 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\aConfirm\x12\x1e.cairn.agent.v1.ConfirmRequest\x1a\x1f.cairn.agent.v1.ConfirmResponse\x12D\n" +
 	"\x05Yield\x12\x1c.cairn.agent.v1.YieldRequest\x1a\x1d.cairn.agent.v1.YieldResponse\x12A\n" +
 	"\x04Drop\x12\x1b.cairn.agent.v1.DropRequest\x1a\x1c.cairn.agent.v1.DropResponse\x12G\n" +
-	"\x06Status\x12\x1d.cairn.agent.v1.StatusRequest\x1a\x1e.cairn.agent.v1.StatusResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
+	"\x06Status\x12\x1d.cairn.agent.v1.StatusRequest\x1a\x1e.cairn.agent.v1.StatusResponse\x12F\n" +
+	"\x05Watch\x12\x1c.cairn.agent.v1.WatchRequest\x1a\x1d.cairn.agent.v1.WatchResponse0\x01\x12J\n" +
+	"\aLatency\x12\x1e.cairn.agent.v1.LatencyRequest\x1a\x1f.cairn.agent.v1.LatencyResponse\x12Y\n" +
+	"\fLimitCopying\x12#.cairn.agent.v1.LimitCopyingRequest\x1a$.cairn.agent.v1.LimitCopyingResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
 
 var (
 	file_api_agentpb_agent_proto_rawDescOnce sync.Once
@@ -1544,7 +1862,7 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(*AttachRequest)(nil),        // 0: cairn.agent.v1.AttachRequest
 	(*AttachResponse)(nil),       // 1: cairn.agent.v1.AttachResponse
@@ -1573,21 +1891,27 @@ var file_api_agentpb_agent_proto_goTypes = []any{
 	(*StatusResponse)(nil),       // 24: cairn.agent.v1.StatusResponse
 	(*CopyStatus)(nil),           // 25: cairn.agent.v1.CopyStatus
 	(*Follower)(nil),             // 26: cairn.agent.v1.Follower
-	(*metapb.ShardPosition)(nil), // 27: cairn.meta.v1.ShardPosition
+	(*WatchRequest)(nil),         // 27: cairn.agent.v1.WatchRequest
+	(*WatchResponse)(nil),        // 28: cairn.agent.v1.WatchResponse
+	(*LatencyRequest)(nil),       // 29: cairn.agent.v1.LatencyRequest
+	(*LatencyResponse)(nil),      // 30: cairn.agent.v1.LatencyResponse
+	(*LimitCopyingRequest)(nil),  // 31: cairn.agent.v1.LimitCopyingRequest
+	(*LimitCopyingResponse)(nil), // 32: cairn.agent.v1.LimitCopyingResponse
+	(*metapb.ShardPosition)(nil), // 33: cairn.meta.v1.ShardPosition
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
 	5,  // 0: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
 	7,  // 1: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
 	8,  // 2: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
 	8,  // 3: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	27, // 4: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	27, // 5: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	33, // 4: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	33, // 5: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
 	10, // 6: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
 	9,  // 7: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
 	9,  // 8: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
 	9,  // 9: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
 	8,  // 10: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	27, // 11: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	33, // 11: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
 	25, // 12: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
 	10, // 13: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
 	26, // 14: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
@@ -1601,18 +1925,24 @@ var file_api_agentpb_agent_proto_depIdxs = []int32{
 	19, // 22: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
 	21, // 23: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
 	23, // 24: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	1,  // 25: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	3,  // 26: cairn.agent.v1.Agent.Detach:output_type -> cairn.agent.v1.DetachResponse
-	6,  // 27: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	12, // 28: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	14, // 29: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	16, // 30: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	18, // 31: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	20, // 32: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	22, // 33: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	24, // 34: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	25, // [25:35] is the sub-list for method output_type
-	15, // [15:25] is the sub-list for method input_type
+	27, // 25: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	29, // 26: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	31, // 27: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	1,  // 28: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	3,  // 29: cairn.agent.v1.Agent.Detach:output_type -> cairn.agent.v1.DetachResponse
+	6,  // 30: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	12, // 31: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	14, // 32: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	16, // 33: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	18, // 34: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	20, // 35: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	22, // 36: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	24, // 37: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	28, // 38: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	30, // 39: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	32, // 40: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	28, // [28:41] is the sub-list for method output_type
+	15, // [15:28] is the sub-list for method input_type
 	15, // [15:15] is the sub-list for extension type_name
 	15, // [15:15] is the sub-list for extension extendee
 	0,  // [0:15] is the sub-list for field type_name
@@ -1629,7 +1959,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   27,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

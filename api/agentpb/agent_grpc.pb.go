@@ -21,16 +21,19 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Agent_Attach_FullMethodName  = "/cairn.agent.v1.Agent/Attach"
-	Agent_Detach_FullMethodName  = "/cairn.agent.v1.Agent/Detach"
-	Agent_Lend_FullMethodName    = "/cairn.agent.v1.Agent/Lend"
-	Agent_Fence_FullMethodName   = "/cairn.agent.v1.Agent/Fence"
-	Agent_Follow_FullMethodName  = "/cairn.agent.v1.Agent/Follow"
-	Agent_Lead_FullMethodName    = "/cairn.agent.v1.Agent/Lead"
-	Agent_Confirm_FullMethodName = "/cairn.agent.v1.Agent/Confirm"
-	Agent_Yield_FullMethodName   = "/cairn.agent.v1.Agent/Yield"
-	Agent_Drop_FullMethodName    = "/cairn.agent.v1.Agent/Drop"
-	Agent_Status_FullMethodName  = "/cairn.agent.v1.Agent/Status"
+	Agent_Attach_FullMethodName       = "/cairn.agent.v1.Agent/Attach"
+	Agent_Detach_FullMethodName       = "/cairn.agent.v1.Agent/Detach"
+	Agent_Lend_FullMethodName         = "/cairn.agent.v1.Agent/Lend"
+	Agent_Fence_FullMethodName        = "/cairn.agent.v1.Agent/Fence"
+	Agent_Follow_FullMethodName       = "/cairn.agent.v1.Agent/Follow"
+	Agent_Lead_FullMethodName         = "/cairn.agent.v1.Agent/Lead"
+	Agent_Confirm_FullMethodName      = "/cairn.agent.v1.Agent/Confirm"
+	Agent_Yield_FullMethodName        = "/cairn.agent.v1.Agent/Yield"
+	Agent_Drop_FullMethodName         = "/cairn.agent.v1.Agent/Drop"
+	Agent_Status_FullMethodName       = "/cairn.agent.v1.Agent/Status"
+	Agent_Watch_FullMethodName        = "/cairn.agent.v1.Agent/Watch"
+	Agent_Latency_FullMethodName      = "/cairn.agent.v1.Agent/Latency"
+	Agent_LimitCopying_FullMethodName = "/cairn.agent.v1.Agent/LimitCopying"
 )
 
 // AgentClient is the client API for Agent service.
@@ -58,6 +61,11 @@ type AgentClient interface {
 	Yield(ctx context.Context, in *YieldRequest, opts ...grpc.CallOption) (*YieldResponse, error)
 	Drop(ctx context.Context, in *DropRequest, opts ...grpc.CallOption) (*DropResponse, error)
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusResponse, error)
+	// Watch reports the copies whose status the node should read (shard.Copy.Notify).
+	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
+	// Latency and LimitCopying are optional (shard.Throttler): an agent may return UNIMPLEMENTED.
+	Latency(ctx context.Context, in *LatencyRequest, opts ...grpc.CallOption) (*LatencyResponse, error)
+	LimitCopying(ctx context.Context, in *LimitCopyingRequest, opts ...grpc.CallOption) (*LimitCopyingResponse, error)
 }
 
 type agentClient struct {
@@ -168,6 +176,45 @@ func (c *agentClient) Status(ctx context.Context, in *StatusRequest, opts ...grp
 	return out, nil
 }
 
+func (c *agentClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Agent_ServiceDesc.Streams[0], Agent_Watch_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[WatchRequest, WatchResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Agent_WatchClient = grpc.ServerStreamingClient[WatchResponse]
+
+func (c *agentClient) Latency(ctx context.Context, in *LatencyRequest, opts ...grpc.CallOption) (*LatencyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(LatencyResponse)
+	err := c.cc.Invoke(ctx, Agent_Latency_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) LimitCopying(ctx context.Context, in *LimitCopyingRequest, opts ...grpc.CallOption) (*LimitCopyingResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(LimitCopyingResponse)
+	err := c.cc.Invoke(ctx, Agent_LimitCopying_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AgentServer is the server API for Agent service.
 // All implementations must embed UnimplementedAgentServer
 // for forward compatibility.
@@ -193,6 +240,11 @@ type AgentServer interface {
 	Yield(context.Context, *YieldRequest) (*YieldResponse, error)
 	Drop(context.Context, *DropRequest) (*DropResponse, error)
 	Status(context.Context, *StatusRequest) (*StatusResponse, error)
+	// Watch reports the copies whose status the node should read (shard.Copy.Notify).
+	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
+	// Latency and LimitCopying are optional (shard.Throttler): an agent may return UNIMPLEMENTED.
+	Latency(context.Context, *LatencyRequest) (*LatencyResponse, error)
+	LimitCopying(context.Context, *LimitCopyingRequest) (*LimitCopyingResponse, error)
 	mustEmbedUnimplementedAgentServer()
 }
 
@@ -232,6 +284,15 @@ func (UnimplementedAgentServer) Drop(context.Context, *DropRequest) (*DropRespon
 }
 func (UnimplementedAgentServer) Status(context.Context, *StatusRequest) (*StatusResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Status not implemented")
+}
+func (UnimplementedAgentServer) Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error {
+	return status.Error(codes.Unimplemented, "method Watch not implemented")
+}
+func (UnimplementedAgentServer) Latency(context.Context, *LatencyRequest) (*LatencyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Latency not implemented")
+}
+func (UnimplementedAgentServer) LimitCopying(context.Context, *LimitCopyingRequest) (*LimitCopyingResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method LimitCopying not implemented")
 }
 func (UnimplementedAgentServer) mustEmbedUnimplementedAgentServer() {}
 func (UnimplementedAgentServer) testEmbeddedByValue()               {}
@@ -434,6 +495,53 @@ func _Agent_Status_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Agent_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(WatchRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(AgentServer).Watch(m, &grpc.GenericServerStream[WatchRequest, WatchResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Agent_WatchServer = grpc.ServerStreamingServer[WatchResponse]
+
+func _Agent_Latency_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LatencyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Latency(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Latency_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Latency(ctx, req.(*LatencyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_LimitCopying_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LimitCopyingRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).LimitCopying(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_LimitCopying_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).LimitCopying(ctx, req.(*LimitCopyingRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Agent_ServiceDesc is the grpc.ServiceDesc for Agent service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -481,7 +589,21 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "Status",
 			Handler:    _Agent_Status_Handler,
 		},
+		{
+			MethodName: "Latency",
+			Handler:    _Agent_Latency_Handler,
+		},
+		{
+			MethodName: "LimitCopying",
+			Handler:    _Agent_LimitCopying_Handler,
+		},
 	},
-	Streams:  []grpc.StreamDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "Watch",
+			Handler:       _Agent_Watch_Handler,
+			ServerStreams: true,
+		},
+	},
 	Metadata: "api/agentpb/agent.proto",
 }

@@ -2097,6 +2097,119 @@ func (x *CreateKeyspaceRequest) GetPlacement() *metapb.PlacementPolicy {
 	return nil
 }
 
+// ChangeShardRequest changes the given fields of cairn.meta.v1.ShardSettings.
+type ChangeShardRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Shard         uint32                 `protobuf:"varint,2,opt,name=shard,proto3" json:"shard,omitempty"`
+	Paused        *bool                  `protobuf:"varint,3,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
+	AcceptLoss    *bool                  `protobuf:"varint,4,opt,name=accept_loss,json=acceptLoss,proto3,oneof" json:"accept_loss,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangeShardRequest) Reset() {
+	*x = ChangeShardRequest{}
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangeShardRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangeShardRequest) ProtoMessage() {}
+
+func (x *ChangeShardRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangeShardRequest.ProtoReflect.Descriptor instead.
+func (*ChangeShardRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *ChangeShardRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ChangeShardRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *ChangeShardRequest) GetPaused() bool {
+	if x != nil && x.Paused != nil {
+		return *x.Paused
+	}
+	return false
+}
+
+func (x *ChangeShardRequest) GetAcceptLoss() bool {
+	if x != nil && x.AcceptLoss != nil {
+		return *x.AcceptLoss
+	}
+	return false
+}
+
+type ChangeShardResponse struct {
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Descriptor_   *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangeShardResponse) Reset() {
+	*x = ChangeShardResponse{}
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangeShardResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangeShardResponse) ProtoMessage() {}
+
+func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangeShardResponse.ProtoReflect.Descriptor instead.
+func (*ChangeShardResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *ChangeShardResponse) GetDescriptor_() *metapb.RangeDescriptor {
+	if x != nil {
+		return x.Descriptor_
+	}
+	return nil
+}
+
 type CreateKeyspaceResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace      *metapb.KeyspaceRecord `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
@@ -2106,7 +2219,7 @@ type CreateKeyspaceResponse struct {
 
 func (x *CreateKeyspaceResponse) Reset() {
 	*x = CreateKeyspaceResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[31]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2118,7 +2231,7 @@ func (x *CreateKeyspaceResponse) String() string {
 func (*CreateKeyspaceResponse) ProtoMessage() {}
 
 func (x *CreateKeyspaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[31]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2131,7 +2244,7 @@ func (x *CreateKeyspaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateKeyspaceResponse.ProtoReflect.Descriptor instead.
 func (*CreateKeyspaceResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{31}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CreateKeyspaceResponse) GetKeyspace() *metapb.KeyspaceRecord {
@@ -2150,7 +2263,7 @@ type DropKeyspaceRequest struct {
 
 func (x *DropKeyspaceRequest) Reset() {
 	*x = DropKeyspaceRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[32]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2162,7 +2275,7 @@ func (x *DropKeyspaceRequest) String() string {
 func (*DropKeyspaceRequest) ProtoMessage() {}
 
 func (x *DropKeyspaceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[32]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2175,7 +2288,7 @@ func (x *DropKeyspaceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropKeyspaceRequest.ProtoReflect.Descriptor instead.
 func (*DropKeyspaceRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{32}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DropKeyspaceRequest) GetName() string {
@@ -2194,7 +2307,7 @@ type DropKeyspaceResponse struct {
 
 func (x *DropKeyspaceResponse) Reset() {
 	*x = DropKeyspaceResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[33]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2206,7 +2319,7 @@ func (x *DropKeyspaceResponse) String() string {
 func (*DropKeyspaceResponse) ProtoMessage() {}
 
 func (x *DropKeyspaceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[33]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2219,7 +2332,7 @@ func (x *DropKeyspaceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropKeyspaceResponse.ProtoReflect.Descriptor instead.
 func (*DropKeyspaceResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{33}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *DropKeyspaceResponse) GetRanges() uint64 {
@@ -2237,7 +2350,7 @@ type ListKeyspacesRequest struct {
 
 func (x *ListKeyspacesRequest) Reset() {
 	*x = ListKeyspacesRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[34]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2249,7 +2362,7 @@ func (x *ListKeyspacesRequest) String() string {
 func (*ListKeyspacesRequest) ProtoMessage() {}
 
 func (x *ListKeyspacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[34]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2262,7 +2375,7 @@ func (x *ListKeyspacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeyspacesRequest.ProtoReflect.Descriptor instead.
 func (*ListKeyspacesRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{34}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 type ListKeyspacesResponse struct {
@@ -2274,7 +2387,7 @@ type ListKeyspacesResponse struct {
 
 func (x *ListKeyspacesResponse) Reset() {
 	*x = ListKeyspacesResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[35]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2286,7 +2399,7 @@ func (x *ListKeyspacesResponse) String() string {
 func (*ListKeyspacesResponse) ProtoMessage() {}
 
 func (x *ListKeyspacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[35]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2299,7 +2412,7 @@ func (x *ListKeyspacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeyspacesResponse.ProtoReflect.Descriptor instead.
 func (*ListKeyspacesResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{35}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListKeyspacesResponse) GetKeyspaces() []*metapb.KeyspaceRecord {
@@ -2318,7 +2431,7 @@ type ListRangesRequest struct {
 
 func (x *ListRangesRequest) Reset() {
 	*x = ListRangesRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[36]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2330,7 +2443,7 @@ func (x *ListRangesRequest) String() string {
 func (*ListRangesRequest) ProtoMessage() {}
 
 func (x *ListRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[36]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2343,7 +2456,7 @@ func (x *ListRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListRangesRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{36}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListRangesRequest) GetKeyspace() string {
@@ -2362,7 +2475,7 @@ type ListRangesResponse struct {
 
 func (x *ListRangesResponse) Reset() {
 	*x = ListRangesResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[37]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2374,7 +2487,7 @@ func (x *ListRangesResponse) String() string {
 func (*ListRangesResponse) ProtoMessage() {}
 
 func (x *ListRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[37]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2387,7 +2500,7 @@ func (x *ListRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListRangesResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{37}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListRangesResponse) GetRanges() []*IndexedRange {
@@ -2407,7 +2520,7 @@ type IndexedRange struct {
 
 func (x *IndexedRange) Reset() {
 	*x = IndexedRange{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[38]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2419,7 +2532,7 @@ func (x *IndexedRange) String() string {
 func (*IndexedRange) ProtoMessage() {}
 
 func (x *IndexedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[38]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2432,7 +2545,7 @@ func (x *IndexedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IndexedRange.ProtoReflect.Descriptor instead.
 func (*IndexedRange) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{38}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *IndexedRange) GetDescriptor_() *metapb.RangeDescriptor {
@@ -2460,7 +2573,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[39]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2472,7 +2585,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[39]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2485,7 +2598,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{39}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SplitRangeRequest) GetKeyspace() string {
@@ -2520,7 +2633,7 @@ type MergeRangeRequest struct {
 
 func (x *MergeRangeRequest) Reset() {
 	*x = MergeRangeRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[40]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2532,7 +2645,7 @@ func (x *MergeRangeRequest) String() string {
 func (*MergeRangeRequest) ProtoMessage() {}
 
 func (x *MergeRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[40]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2545,7 +2658,7 @@ func (x *MergeRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangeRequest.ProtoReflect.Descriptor instead.
 func (*MergeRangeRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{40}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *MergeRangeRequest) GetKeyspace() string {
@@ -2578,7 +2691,7 @@ type MergeRangeResponse struct {
 
 func (x *MergeRangeResponse) Reset() {
 	*x = MergeRangeResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[41]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2590,7 +2703,7 @@ func (x *MergeRangeResponse) String() string {
 func (*MergeRangeResponse) ProtoMessage() {}
 
 func (x *MergeRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[41]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2603,7 +2716,7 @@ func (x *MergeRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangeResponse.ProtoReflect.Descriptor instead.
 func (*MergeRangeResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{41}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *MergeRangeResponse) GetMerged() *metapb.RangeDescriptor {
@@ -2623,7 +2736,7 @@ type SplitRangeResponse struct {
 
 func (x *SplitRangeResponse) Reset() {
 	*x = SplitRangeResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[42]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2635,7 +2748,7 @@ func (x *SplitRangeResponse) String() string {
 func (*SplitRangeResponse) ProtoMessage() {}
 
 func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[42]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2648,7 +2761,7 @@ func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeResponse.ProtoReflect.Descriptor instead.
 func (*SplitRangeResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{42}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *SplitRangeResponse) GetLeft() *metapb.RangeDescriptor {
@@ -2673,7 +2786,7 @@ type IdentityRequest struct {
 
 func (x *IdentityRequest) Reset() {
 	*x = IdentityRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[43]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2685,7 +2798,7 @@ func (x *IdentityRequest) String() string {
 func (*IdentityRequest) ProtoMessage() {}
 
 func (x *IdentityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[43]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2698,7 +2811,7 @@ func (x *IdentityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IdentityRequest.ProtoReflect.Descriptor instead.
 func (*IdentityRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{43}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 type IdentityResponse struct {
@@ -2716,7 +2829,7 @@ type IdentityResponse struct {
 
 func (x *IdentityResponse) Reset() {
 	*x = IdentityResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[44]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2728,7 +2841,7 @@ func (x *IdentityResponse) String() string {
 func (*IdentityResponse) ProtoMessage() {}
 
 func (x *IdentityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[44]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2741,7 +2854,7 @@ func (x *IdentityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use IdentityResponse.ProtoReflect.Descriptor instead.
 func (*IdentityResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{44}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *IdentityResponse) GetClusterId() uint64 {
@@ -2801,7 +2914,7 @@ type InitRequest struct {
 
 func (x *InitRequest) Reset() {
 	*x = InitRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[45]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2813,7 +2926,7 @@ func (x *InitRequest) String() string {
 func (*InitRequest) ProtoMessage() {}
 
 func (x *InitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[45]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2826,7 +2939,7 @@ func (x *InitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitRequest.ProtoReflect.Descriptor instead.
 func (*InitRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{45}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 type InitResponse struct {
@@ -2839,7 +2952,7 @@ type InitResponse struct {
 
 func (x *InitResponse) Reset() {
 	*x = InitResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[46]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2851,7 +2964,7 @@ func (x *InitResponse) String() string {
 func (*InitResponse) ProtoMessage() {}
 
 func (x *InitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[46]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2864,7 +2977,7 @@ func (x *InitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitResponse.ProtoReflect.Descriptor instead.
 func (*InitResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{46}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *InitResponse) GetClusterId() uint64 {
@@ -2893,7 +3006,7 @@ type JoinRequest struct {
 
 func (x *JoinRequest) Reset() {
 	*x = JoinRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[47]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2905,7 +3018,7 @@ func (x *JoinRequest) String() string {
 func (*JoinRequest) ProtoMessage() {}
 
 func (x *JoinRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[47]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2918,7 +3031,7 @@ func (x *JoinRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinRequest.ProtoReflect.Descriptor instead.
 func (*JoinRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{47}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *JoinRequest) GetNode() *metapb.NodeRecord {
@@ -2955,7 +3068,7 @@ type JoinResponse struct {
 
 func (x *JoinResponse) Reset() {
 	*x = JoinResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[48]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2967,7 +3080,7 @@ func (x *JoinResponse) String() string {
 func (*JoinResponse) ProtoMessage() {}
 
 func (x *JoinResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[48]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2980,7 +3093,7 @@ func (x *JoinResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JoinResponse.ProtoReflect.Descriptor instead.
 func (*JoinResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{48}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *JoinResponse) GetClusterId() uint64 {
@@ -3030,7 +3143,7 @@ type ConsentRequest struct {
 
 func (x *ConsentRequest) Reset() {
 	*x = ConsentRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[49]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3042,7 +3155,7 @@ func (x *ConsentRequest) String() string {
 func (*ConsentRequest) ProtoMessage() {}
 
 func (x *ConsentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[49]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3055,7 +3168,7 @@ func (x *ConsentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsentRequest.ProtoReflect.Descriptor instead.
 func (*ConsentRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{49}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ConsentRequest) GetCandidateStoreUuid() []byte {
@@ -3089,7 +3202,7 @@ type ConsentResponse struct {
 
 func (x *ConsentResponse) Reset() {
 	*x = ConsentResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[50]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3101,7 +3214,7 @@ func (x *ConsentResponse) String() string {
 func (*ConsentResponse) ProtoMessage() {}
 
 func (x *ConsentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[50]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3114,7 +3227,7 @@ func (x *ConsentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsentResponse.ProtoReflect.Descriptor instead.
 func (*ConsentResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{50}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ConsentResponse) GetGranted() bool {
@@ -3142,7 +3255,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[51]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3154,7 +3267,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[51]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3167,7 +3280,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{51}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *AnnounceRequest) GetClusterId() uint64 {
@@ -3201,7 +3314,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[52]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3213,7 +3326,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[52]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3226,7 +3339,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{52}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *AnnounceResponse) GetNodes() []*metapb.NodeRecord {
@@ -3252,7 +3365,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[53]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3264,7 +3377,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[53]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3277,7 +3390,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{53}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *StatusRequest) GetRanges() bool {
@@ -3298,7 +3411,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[54]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3310,7 +3423,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[54]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3323,7 +3436,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{54}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *StatusResponse) GetClusterId() uint64 {
@@ -3359,7 +3472,7 @@ type NodeEntry struct {
 
 func (x *NodeEntry) Reset() {
 	*x = NodeEntry{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[55]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3371,7 +3484,7 @@ func (x *NodeEntry) String() string {
 func (*NodeEntry) ProtoMessage() {}
 
 func (x *NodeEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[55]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3384,7 +3497,7 @@ func (x *NodeEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeEntry.ProtoReflect.Descriptor instead.
 func (*NodeEntry) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{55}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *NodeEntry) GetNode() *metapb.NodeRecord {
@@ -3429,7 +3542,7 @@ type SupportEntry struct {
 
 func (x *SupportEntry) Reset() {
 	*x = SupportEntry{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[56]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3441,7 +3554,7 @@ func (x *SupportEntry) String() string {
 func (*SupportEntry) ProtoMessage() {}
 
 func (x *SupportEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[56]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3454,7 +3567,7 @@ func (x *SupportEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SupportEntry.ProtoReflect.Descriptor instead.
 func (*SupportEntry) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{56}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SupportEntry) GetNode() uint64 {
@@ -3508,7 +3621,7 @@ type RangeEntry struct {
 
 func (x *RangeEntry) Reset() {
 	*x = RangeEntry{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[57]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3520,7 +3633,7 @@ func (x *RangeEntry) String() string {
 func (*RangeEntry) ProtoMessage() {}
 
 func (x *RangeEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[57]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3533,7 +3646,7 @@ func (x *RangeEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeEntry.ProtoReflect.Descriptor instead.
 func (*RangeEntry) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{57}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RangeEntry) GetDescriptor_() *metapb.RangeDescriptor {
@@ -3604,7 +3717,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[58]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3616,7 +3729,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[58]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3629,7 +3742,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{58}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *Lease) GetLeftMicros() int64 {
@@ -3668,7 +3781,7 @@ type ReplicaEntry struct {
 
 func (x *ReplicaEntry) Reset() {
 	*x = ReplicaEntry{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[59]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3680,7 +3793,7 @@ func (x *ReplicaEntry) String() string {
 func (*ReplicaEntry) ProtoMessage() {}
 
 func (x *ReplicaEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[59]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3693,7 +3806,7 @@ func (x *ReplicaEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaEntry.ProtoReflect.Descriptor instead.
 func (*ReplicaEntry) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{59}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ReplicaEntry) GetNode() uint64 {
@@ -3755,7 +3868,7 @@ type NodeStatusRequest struct {
 
 func (x *NodeStatusRequest) Reset() {
 	*x = NodeStatusRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[60]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3767,7 +3880,7 @@ func (x *NodeStatusRequest) String() string {
 func (*NodeStatusRequest) ProtoMessage() {}
 
 func (x *NodeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[60]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3780,7 +3893,7 @@ func (x *NodeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatusRequest.ProtoReflect.Descriptor instead.
 func (*NodeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{60}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *NodeStatusRequest) GetRanges() bool {
@@ -3809,7 +3922,7 @@ type NodeStatusResponse struct {
 
 func (x *NodeStatusResponse) Reset() {
 	*x = NodeStatusResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[61]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3821,7 +3934,7 @@ func (x *NodeStatusResponse) String() string {
 func (*NodeStatusResponse) ProtoMessage() {}
 
 func (x *NodeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[61]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3834,7 +3947,7 @@ func (x *NodeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatusResponse.ProtoReflect.Descriptor instead.
 func (*NodeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{61}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *NodeStatusResponse) GetNode() *metapb.NodeRecord {
@@ -3892,7 +4005,7 @@ type StoreMetrics struct {
 
 func (x *StoreMetrics) Reset() {
 	*x = StoreMetrics{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[62]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3904,7 +4017,7 @@ func (x *StoreMetrics) String() string {
 func (*StoreMetrics) ProtoMessage() {}
 
 func (x *StoreMetrics) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[62]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3917,7 +4030,7 @@ func (x *StoreMetrics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreMetrics.ProtoReflect.Descriptor instead.
 func (*StoreMetrics) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{62}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *StoreMetrics) GetSyncs() uint64 {
@@ -4067,7 +4180,7 @@ type ReplicaStatus struct {
 
 func (x *ReplicaStatus) Reset() {
 	*x = ReplicaStatus{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[63]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4079,7 +4192,7 @@ func (x *ReplicaStatus) String() string {
 func (*ReplicaStatus) ProtoMessage() {}
 
 func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[63]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4092,7 +4205,7 @@ func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStatus.ProtoReflect.Descriptor instead.
 func (*ReplicaStatus) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{63}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ReplicaStatus) GetDescriptor_() *metapb.RangeDescriptor {
@@ -4200,7 +4313,7 @@ type Progress struct {
 
 func (x *Progress) Reset() {
 	*x = Progress{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[64]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4212,7 +4325,7 @@ func (x *Progress) String() string {
 func (*Progress) ProtoMessage() {}
 
 func (x *Progress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[64]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4225,7 +4338,7 @@ func (x *Progress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Progress.ProtoReflect.Descriptor instead.
 func (*Progress) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{64}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *Progress) GetReplicaId() uint64 {
@@ -4278,7 +4391,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[65]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4290,7 +4403,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[65]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4303,7 +4416,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{65}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *Route) GetKeyspaceId() uint64 {
@@ -4351,7 +4464,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[66]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4363,7 +4476,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[66]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4376,7 +4489,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{66}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -4408,7 +4521,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[67]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4420,7 +4533,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[67]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4433,7 +4546,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{67}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *Failure) GetKind() FailureKind {
@@ -4601,7 +4714,19 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06single\x18\x02 \x01(\bR\x06single\x12:\n" +
 	"\vshard_group\x18\x03 \x01(\v2\x19.cairn.meta.v1.ShardGroupR\n" +
 	"shardGroup\x12<\n" +
-	"\tplacement\x18\x04 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\"S\n" +
+	"\tplacement\x18\x04 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\"\x9e\x01\n" +
+	"\x12ChangeShardRequest\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
+	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x1b\n" +
+	"\x06paused\x18\x03 \x01(\bH\x00R\x06paused\x88\x01\x01\x12$\n" +
+	"\vaccept_loss\x18\x04 \x01(\bH\x01R\n" +
+	"acceptLoss\x88\x01\x01B\t\n" +
+	"\a_pausedB\x0e\n" +
+	"\f_accept_loss\"U\n" +
+	"\x13ChangeShardResponse\x12>\n" +
+	"\n" +
+	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
+	"descriptor\"S\n" +
 	"\x16CreateKeyspaceResponse\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\bkeyspace\")\n" +
 	"\x13DropKeyspaceRequest\x12\x12\n" +
@@ -4825,7 +4950,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x16FAILURE_KIND_THROTTLED\x10\x03\x12\x18\n" +
 	"\x14FAILURE_KIND_REFUSED\x10\x04\x12\x1f\n" +
 	"\x1bFAILURE_KIND_SEVERAL_RANGES\x10\x05\x12\x1c\n" +
-	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xbe\x11\n" +
+	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\x9a\x12\n" +
 	"\aCluster\x12Q\n" +
 	"\bIdentity\x12!.cairn.cluster.v1.IdentityRequest\x1a\".cairn.cluster.v1.IdentityResponse\x12E\n" +
 	"\x04Init\x12\x1d.cairn.cluster.v1.InitRequest\x1a\x1e.cairn.cluster.v1.InitResponse\x12E\n" +
@@ -4844,7 +4969,8 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"SplitRange\x12#.cairn.cluster.v1.SplitRangeRequest\x1a$.cairn.cluster.v1.SplitRangeResponse\x12J\n" +
 	"\x05Check\x12\x1e.cairn.cluster.v1.CheckRequest\x1a\x1f.cairn.cluster.v1.CheckResponse0\x01\x12W\n" +
 	"\n" +
-	"MergeRange\x12#.cairn.cluster.v1.MergeRangeRequest\x1a$.cairn.cluster.v1.MergeRangeResponse\x12T\n" +
+	"MergeRange\x12#.cairn.cluster.v1.MergeRangeRequest\x1a$.cairn.cluster.v1.MergeRangeResponse\x12Z\n" +
+	"\vChangeShard\x12$.cairn.cluster.v1.ChangeShardRequest\x1a%.cairn.cluster.v1.ChangeShardResponse\x12T\n" +
 	"\tListNodes\x12\".cairn.cluster.v1.ListNodesRequest\x1a#.cairn.cluster.v1.ListNodesResponse\x12W\n" +
 	"\n" +
 	"ChangeNode\x12#.cairn.cluster.v1.ChangeNodeRequest\x1a$.cairn.cluster.v1.ChangeNodeResponse\x12c\n" +
@@ -4872,7 +4998,7 @@ func file_api_clusterpb_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_api_clusterpb_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_api_clusterpb_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 68)
+var file_api_clusterpb_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
 var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(NodeChange)(0),                 // 0: cairn.cluster.v1.NodeChange
 	(OperationChange)(0),            // 1: cairn.cluster.v1.OperationChange
@@ -4909,169 +5035,174 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(*CheckUnseen)(nil),             // 32: cairn.cluster.v1.CheckUnseen
 	(*CheckSummary)(nil),            // 33: cairn.cluster.v1.CheckSummary
 	(*CreateKeyspaceRequest)(nil),   // 34: cairn.cluster.v1.CreateKeyspaceRequest
-	(*CreateKeyspaceResponse)(nil),  // 35: cairn.cluster.v1.CreateKeyspaceResponse
-	(*DropKeyspaceRequest)(nil),     // 36: cairn.cluster.v1.DropKeyspaceRequest
-	(*DropKeyspaceResponse)(nil),    // 37: cairn.cluster.v1.DropKeyspaceResponse
-	(*ListKeyspacesRequest)(nil),    // 38: cairn.cluster.v1.ListKeyspacesRequest
-	(*ListKeyspacesResponse)(nil),   // 39: cairn.cluster.v1.ListKeyspacesResponse
-	(*ListRangesRequest)(nil),       // 40: cairn.cluster.v1.ListRangesRequest
-	(*ListRangesResponse)(nil),      // 41: cairn.cluster.v1.ListRangesResponse
-	(*IndexedRange)(nil),            // 42: cairn.cluster.v1.IndexedRange
-	(*SplitRangeRequest)(nil),       // 43: cairn.cluster.v1.SplitRangeRequest
-	(*MergeRangeRequest)(nil),       // 44: cairn.cluster.v1.MergeRangeRequest
-	(*MergeRangeResponse)(nil),      // 45: cairn.cluster.v1.MergeRangeResponse
-	(*SplitRangeResponse)(nil),      // 46: cairn.cluster.v1.SplitRangeResponse
-	(*IdentityRequest)(nil),         // 47: cairn.cluster.v1.IdentityRequest
-	(*IdentityResponse)(nil),        // 48: cairn.cluster.v1.IdentityResponse
-	(*InitRequest)(nil),             // 49: cairn.cluster.v1.InitRequest
-	(*InitResponse)(nil),            // 50: cairn.cluster.v1.InitResponse
-	(*JoinRequest)(nil),             // 51: cairn.cluster.v1.JoinRequest
-	(*JoinResponse)(nil),            // 52: cairn.cluster.v1.JoinResponse
-	(*ConsentRequest)(nil),          // 53: cairn.cluster.v1.ConsentRequest
-	(*ConsentResponse)(nil),         // 54: cairn.cluster.v1.ConsentResponse
-	(*AnnounceRequest)(nil),         // 55: cairn.cluster.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),        // 56: cairn.cluster.v1.AnnounceResponse
-	(*StatusRequest)(nil),           // 57: cairn.cluster.v1.StatusRequest
-	(*StatusResponse)(nil),          // 58: cairn.cluster.v1.StatusResponse
-	(*NodeEntry)(nil),               // 59: cairn.cluster.v1.NodeEntry
-	(*SupportEntry)(nil),            // 60: cairn.cluster.v1.SupportEntry
-	(*RangeEntry)(nil),              // 61: cairn.cluster.v1.RangeEntry
-	(*Lease)(nil),                   // 62: cairn.cluster.v1.Lease
-	(*ReplicaEntry)(nil),            // 63: cairn.cluster.v1.ReplicaEntry
-	(*NodeStatusRequest)(nil),       // 64: cairn.cluster.v1.NodeStatusRequest
-	(*NodeStatusResponse)(nil),      // 65: cairn.cluster.v1.NodeStatusResponse
-	(*StoreMetrics)(nil),            // 66: cairn.cluster.v1.StoreMetrics
-	(*ReplicaStatus)(nil),           // 67: cairn.cluster.v1.ReplicaStatus
-	(*Progress)(nil),                // 68: cairn.cluster.v1.Progress
-	(*Route)(nil),                   // 69: cairn.cluster.v1.Route
-	(*NodeAddress)(nil),             // 70: cairn.cluster.v1.NodeAddress
-	(*Failure)(nil),                 // 71: cairn.cluster.v1.Failure
-	(*metapb.NodeRecord)(nil),       // 72: cairn.meta.v1.NodeRecord
-	(*metapb.NodeHealth)(nil),       // 73: cairn.meta.v1.NodeHealth
-	(*metapb.Operation)(nil),        // 74: cairn.meta.v1.Operation
-	(*metapb.PolicyRecord)(nil),     // 75: cairn.meta.v1.PolicyRecord
-	(*metapb.Explanation)(nil),      // 76: cairn.meta.v1.Explanation
-	(*metapb.ShardGroup)(nil),       // 77: cairn.meta.v1.ShardGroup
-	(*metapb.PlacementPolicy)(nil),  // 78: cairn.meta.v1.PlacementPolicy
-	(*metapb.KeyspaceRecord)(nil),   // 79: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),  // 80: cairn.meta.v1.RangeDescriptor
-	(*metapb.Lineage)(nil),          // 81: cairn.meta.v1.Lineage
-	(metapb.ReplicaRole)(0),         // 82: cairn.meta.v1.ReplicaRole
+	(*ChangeShardRequest)(nil),      // 35: cairn.cluster.v1.ChangeShardRequest
+	(*ChangeShardResponse)(nil),     // 36: cairn.cluster.v1.ChangeShardResponse
+	(*CreateKeyspaceResponse)(nil),  // 37: cairn.cluster.v1.CreateKeyspaceResponse
+	(*DropKeyspaceRequest)(nil),     // 38: cairn.cluster.v1.DropKeyspaceRequest
+	(*DropKeyspaceResponse)(nil),    // 39: cairn.cluster.v1.DropKeyspaceResponse
+	(*ListKeyspacesRequest)(nil),    // 40: cairn.cluster.v1.ListKeyspacesRequest
+	(*ListKeyspacesResponse)(nil),   // 41: cairn.cluster.v1.ListKeyspacesResponse
+	(*ListRangesRequest)(nil),       // 42: cairn.cluster.v1.ListRangesRequest
+	(*ListRangesResponse)(nil),      // 43: cairn.cluster.v1.ListRangesResponse
+	(*IndexedRange)(nil),            // 44: cairn.cluster.v1.IndexedRange
+	(*SplitRangeRequest)(nil),       // 45: cairn.cluster.v1.SplitRangeRequest
+	(*MergeRangeRequest)(nil),       // 46: cairn.cluster.v1.MergeRangeRequest
+	(*MergeRangeResponse)(nil),      // 47: cairn.cluster.v1.MergeRangeResponse
+	(*SplitRangeResponse)(nil),      // 48: cairn.cluster.v1.SplitRangeResponse
+	(*IdentityRequest)(nil),         // 49: cairn.cluster.v1.IdentityRequest
+	(*IdentityResponse)(nil),        // 50: cairn.cluster.v1.IdentityResponse
+	(*InitRequest)(nil),             // 51: cairn.cluster.v1.InitRequest
+	(*InitResponse)(nil),            // 52: cairn.cluster.v1.InitResponse
+	(*JoinRequest)(nil),             // 53: cairn.cluster.v1.JoinRequest
+	(*JoinResponse)(nil),            // 54: cairn.cluster.v1.JoinResponse
+	(*ConsentRequest)(nil),          // 55: cairn.cluster.v1.ConsentRequest
+	(*ConsentResponse)(nil),         // 56: cairn.cluster.v1.ConsentResponse
+	(*AnnounceRequest)(nil),         // 57: cairn.cluster.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),        // 58: cairn.cluster.v1.AnnounceResponse
+	(*StatusRequest)(nil),           // 59: cairn.cluster.v1.StatusRequest
+	(*StatusResponse)(nil),          // 60: cairn.cluster.v1.StatusResponse
+	(*NodeEntry)(nil),               // 61: cairn.cluster.v1.NodeEntry
+	(*SupportEntry)(nil),            // 62: cairn.cluster.v1.SupportEntry
+	(*RangeEntry)(nil),              // 63: cairn.cluster.v1.RangeEntry
+	(*Lease)(nil),                   // 64: cairn.cluster.v1.Lease
+	(*ReplicaEntry)(nil),            // 65: cairn.cluster.v1.ReplicaEntry
+	(*NodeStatusRequest)(nil),       // 66: cairn.cluster.v1.NodeStatusRequest
+	(*NodeStatusResponse)(nil),      // 67: cairn.cluster.v1.NodeStatusResponse
+	(*StoreMetrics)(nil),            // 68: cairn.cluster.v1.StoreMetrics
+	(*ReplicaStatus)(nil),           // 69: cairn.cluster.v1.ReplicaStatus
+	(*Progress)(nil),                // 70: cairn.cluster.v1.Progress
+	(*Route)(nil),                   // 71: cairn.cluster.v1.Route
+	(*NodeAddress)(nil),             // 72: cairn.cluster.v1.NodeAddress
+	(*Failure)(nil),                 // 73: cairn.cluster.v1.Failure
+	(*metapb.NodeRecord)(nil),       // 74: cairn.meta.v1.NodeRecord
+	(*metapb.NodeHealth)(nil),       // 75: cairn.meta.v1.NodeHealth
+	(*metapb.Operation)(nil),        // 76: cairn.meta.v1.Operation
+	(*metapb.PolicyRecord)(nil),     // 77: cairn.meta.v1.PolicyRecord
+	(*metapb.Explanation)(nil),      // 78: cairn.meta.v1.Explanation
+	(*metapb.ShardGroup)(nil),       // 79: cairn.meta.v1.ShardGroup
+	(*metapb.PlacementPolicy)(nil),  // 80: cairn.meta.v1.PlacementPolicy
+	(*metapb.RangeDescriptor)(nil),  // 81: cairn.meta.v1.RangeDescriptor
+	(*metapb.KeyspaceRecord)(nil),   // 82: cairn.meta.v1.KeyspaceRecord
+	(*metapb.Lineage)(nil),          // 83: cairn.meta.v1.Lineage
+	(metapb.ReplicaRole)(0),         // 84: cairn.meta.v1.ReplicaRole
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	6,  // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
-	72, // 1: cairn.cluster.v1.NodeInfo.record:type_name -> cairn.meta.v1.NodeRecord
-	73, // 2: cairn.cluster.v1.NodeInfo.health:type_name -> cairn.meta.v1.NodeHealth
+	74, // 1: cairn.cluster.v1.NodeInfo.record:type_name -> cairn.meta.v1.NodeRecord
+	75, // 2: cairn.cluster.v1.NodeInfo.health:type_name -> cairn.meta.v1.NodeHealth
 	0,  // 3: cairn.cluster.v1.ChangeNodeRequest.change:type_name -> cairn.cluster.v1.NodeChange
-	72, // 4: cairn.cluster.v1.ChangeNodeResponse.record:type_name -> cairn.meta.v1.NodeRecord
-	74, // 5: cairn.cluster.v1.StartOperationRequest.operation:type_name -> cairn.meta.v1.Operation
-	74, // 6: cairn.cluster.v1.StartOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	74, // 7: cairn.cluster.v1.ListOperationsResponse.operations:type_name -> cairn.meta.v1.Operation
+	74, // 4: cairn.cluster.v1.ChangeNodeResponse.record:type_name -> cairn.meta.v1.NodeRecord
+	76, // 5: cairn.cluster.v1.StartOperationRequest.operation:type_name -> cairn.meta.v1.Operation
+	76, // 6: cairn.cluster.v1.StartOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	76, // 7: cairn.cluster.v1.ListOperationsResponse.operations:type_name -> cairn.meta.v1.Operation
 	1,  // 8: cairn.cluster.v1.ChangeOperationRequest.change:type_name -> cairn.cluster.v1.OperationChange
-	74, // 9: cairn.cluster.v1.ChangeOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	74, // 10: cairn.cluster.v1.WatchOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	75, // 11: cairn.cluster.v1.GetPolicyResponse.stored:type_name -> cairn.meta.v1.PolicyRecord
-	75, // 12: cairn.cluster.v1.GetPolicyResponse.effective:type_name -> cairn.meta.v1.PolicyRecord
-	75, // 13: cairn.cluster.v1.SetPolicyRequest.policy:type_name -> cairn.meta.v1.PolicyRecord
-	75, // 14: cairn.cluster.v1.SetPolicyResponse.policy:type_name -> cairn.meta.v1.PolicyRecord
+	76, // 9: cairn.cluster.v1.ChangeOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	76, // 10: cairn.cluster.v1.WatchOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	77, // 11: cairn.cluster.v1.GetPolicyResponse.stored:type_name -> cairn.meta.v1.PolicyRecord
+	77, // 12: cairn.cluster.v1.GetPolicyResponse.effective:type_name -> cairn.meta.v1.PolicyRecord
+	77, // 13: cairn.cluster.v1.SetPolicyRequest.policy:type_name -> cairn.meta.v1.PolicyRecord
+	77, // 14: cairn.cluster.v1.SetPolicyResponse.policy:type_name -> cairn.meta.v1.PolicyRecord
 	23, // 15: cairn.cluster.v1.SafeToStopResponse.findings:type_name -> cairn.cluster.v1.StopFinding
-	76, // 16: cairn.cluster.v1.ExplainRangeResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	78, // 16: cairn.cluster.v1.ExplainRangeResponse.explanation:type_name -> cairn.meta.v1.Explanation
 	30, // 17: cairn.cluster.v1.CheckResponse.progress:type_name -> cairn.cluster.v1.CheckProgress
 	31, // 18: cairn.cluster.v1.CheckResponse.finding:type_name -> cairn.cluster.v1.CheckFinding
 	32, // 19: cairn.cluster.v1.CheckResponse.unseen:type_name -> cairn.cluster.v1.CheckUnseen
 	33, // 20: cairn.cluster.v1.CheckResponse.summary:type_name -> cairn.cluster.v1.CheckSummary
 	2,  // 21: cairn.cluster.v1.CheckFinding.part:type_name -> cairn.cluster.v1.CheckPart
-	77, // 22: cairn.cluster.v1.CreateKeyspaceRequest.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	78, // 23: cairn.cluster.v1.CreateKeyspaceRequest.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	79, // 24: cairn.cluster.v1.CreateKeyspaceResponse.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	79, // 25: cairn.cluster.v1.ListKeyspacesResponse.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
-	42, // 26: cairn.cluster.v1.ListRangesResponse.ranges:type_name -> cairn.cluster.v1.IndexedRange
-	80, // 27: cairn.cluster.v1.IndexedRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	80, // 28: cairn.cluster.v1.MergeRangeResponse.merged:type_name -> cairn.meta.v1.RangeDescriptor
-	80, // 29: cairn.cluster.v1.SplitRangeResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	80, // 30: cairn.cluster.v1.SplitRangeResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	72, // 31: cairn.cluster.v1.JoinRequest.node:type_name -> cairn.meta.v1.NodeRecord
-	81, // 32: cairn.cluster.v1.JoinRequest.lineage:type_name -> cairn.meta.v1.Lineage
-	72, // 33: cairn.cluster.v1.JoinResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
-	80, // 34: cairn.cluster.v1.JoinResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
-	72, // 35: cairn.cluster.v1.AnnounceRequest.node:type_name -> cairn.meta.v1.NodeRecord
-	81, // 36: cairn.cluster.v1.AnnounceRequest.lineage:type_name -> cairn.meta.v1.Lineage
-	72, // 37: cairn.cluster.v1.AnnounceResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
-	80, // 38: cairn.cluster.v1.AnnounceResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
-	59, // 39: cairn.cluster.v1.StatusResponse.nodes:type_name -> cairn.cluster.v1.NodeEntry
-	61, // 40: cairn.cluster.v1.StatusResponse.ranges:type_name -> cairn.cluster.v1.RangeEntry
-	72, // 41: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
-	60, // 42: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
-	80, // 43: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	63, // 44: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
-	62, // 45: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
-	82, // 46: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
-	72, // 47: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
-	67, // 48: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
-	66, // 49: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
-	60, // 50: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
-	80, // 51: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	68, // 52: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
-	62, // 53: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
-	80, // 54: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 55: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
-	3,  // 56: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
-	80, // 57: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
-	47, // 58: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
-	49, // 59: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
-	51, // 60: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
-	53, // 61: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
-	55, // 62: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
-	57, // 63: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
-	64, // 64: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
-	34, // 65: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
-	36, // 66: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
-	38, // 67: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
-	40, // 68: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
-	43, // 69: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
-	28, // 70: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
-	44, // 71: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
-	4,  // 72: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
-	7,  // 73: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
-	9,  // 74: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
-	11, // 75: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
-	13, // 76: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
-	15, // 77: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
-	17, // 78: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
-	19, // 79: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
-	21, // 80: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
-	24, // 81: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
-	26, // 82: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
-	48, // 83: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	50, // 84: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	52, // 85: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	54, // 86: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	56, // 87: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	58, // 88: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	65, // 89: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	35, // 90: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	37, // 91: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	39, // 92: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	41, // 93: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	46, // 94: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	29, // 95: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	45, // 96: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	5,  // 97: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	8,  // 98: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	10, // 99: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	12, // 100: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	14, // 101: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	16, // 102: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	18, // 103: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	20, // 104: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	22, // 105: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	25, // 106: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	27, // 107: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	83, // [83:108] is the sub-list for method output_type
-	58, // [58:83] is the sub-list for method input_type
-	58, // [58:58] is the sub-list for extension type_name
-	58, // [58:58] is the sub-list for extension extendee
-	0,  // [0:58] is the sub-list for field type_name
+	79, // 22: cairn.cluster.v1.CreateKeyspaceRequest.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	80, // 23: cairn.cluster.v1.CreateKeyspaceRequest.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	81, // 24: cairn.cluster.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	82, // 25: cairn.cluster.v1.CreateKeyspaceResponse.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	82, // 26: cairn.cluster.v1.ListKeyspacesResponse.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
+	44, // 27: cairn.cluster.v1.ListRangesResponse.ranges:type_name -> cairn.cluster.v1.IndexedRange
+	81, // 28: cairn.cluster.v1.IndexedRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	81, // 29: cairn.cluster.v1.MergeRangeResponse.merged:type_name -> cairn.meta.v1.RangeDescriptor
+	81, // 30: cairn.cluster.v1.SplitRangeResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	81, // 31: cairn.cluster.v1.SplitRangeResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	74, // 32: cairn.cluster.v1.JoinRequest.node:type_name -> cairn.meta.v1.NodeRecord
+	83, // 33: cairn.cluster.v1.JoinRequest.lineage:type_name -> cairn.meta.v1.Lineage
+	74, // 34: cairn.cluster.v1.JoinResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
+	81, // 35: cairn.cluster.v1.JoinResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
+	74, // 36: cairn.cluster.v1.AnnounceRequest.node:type_name -> cairn.meta.v1.NodeRecord
+	83, // 37: cairn.cluster.v1.AnnounceRequest.lineage:type_name -> cairn.meta.v1.Lineage
+	74, // 38: cairn.cluster.v1.AnnounceResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
+	81, // 39: cairn.cluster.v1.AnnounceResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
+	61, // 40: cairn.cluster.v1.StatusResponse.nodes:type_name -> cairn.cluster.v1.NodeEntry
+	63, // 41: cairn.cluster.v1.StatusResponse.ranges:type_name -> cairn.cluster.v1.RangeEntry
+	74, // 42: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
+	62, // 43: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
+	81, // 44: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	65, // 45: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
+	64, // 46: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
+	84, // 47: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
+	74, // 48: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
+	69, // 49: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
+	68, // 50: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
+	62, // 51: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
+	81, // 52: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 53: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
+	64, // 54: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
+	81, // 55: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
+	72, // 56: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
+	3,  // 57: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
+	81, // 58: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
+	49, // 59: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
+	51, // 60: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
+	53, // 61: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
+	55, // 62: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
+	57, // 63: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
+	59, // 64: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
+	66, // 65: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
+	34, // 66: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
+	38, // 67: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
+	40, // 68: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
+	42, // 69: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
+	45, // 70: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
+	28, // 71: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
+	46, // 72: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
+	35, // 73: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
+	4,  // 74: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
+	7,  // 75: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
+	9,  // 76: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
+	11, // 77: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
+	13, // 78: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
+	15, // 79: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
+	17, // 80: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
+	19, // 81: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
+	21, // 82: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
+	24, // 83: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
+	26, // 84: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
+	50, // 85: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	52, // 86: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	54, // 87: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	56, // 88: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	58, // 89: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	60, // 90: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	67, // 91: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	37, // 92: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	39, // 93: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	41, // 94: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	43, // 95: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	48, // 96: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	29, // 97: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	47, // 98: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	36, // 99: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	5,  // 100: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	8,  // 101: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	10, // 102: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	12, // 103: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	14, // 104: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	16, // 105: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	18, // 106: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	20, // 107: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	22, // 108: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	25, // 109: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	27, // 110: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	85, // [85:111] is the sub-list for method output_type
+	59, // [59:85] is the sub-list for method input_type
+	59, // [59:59] is the sub-list for extension type_name
+	59, // [59:59] is the sub-list for extension extendee
+	0,  // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_cluster_proto_init() }
@@ -5085,13 +5216,14 @@ func file_api_clusterpb_cluster_proto_init() {
 		(*CheckResponse_Unseen)(nil),
 		(*CheckResponse_Summary)(nil),
 	}
+	file_api_clusterpb_cluster_proto_msgTypes[31].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_cluster_proto_rawDesc), len(file_api_clusterpb_cluster_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   68,
+			NumMessages:   70,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -35,6 +35,7 @@ const (
 	Cluster_SplitRange_FullMethodName      = "/cairn.cluster.v1.Cluster/SplitRange"
 	Cluster_Check_FullMethodName           = "/cairn.cluster.v1.Cluster/Check"
 	Cluster_MergeRange_FullMethodName      = "/cairn.cluster.v1.Cluster/MergeRange"
+	Cluster_ChangeShard_FullMethodName     = "/cairn.cluster.v1.Cluster/ChangeShard"
 	Cluster_ListNodes_FullMethodName       = "/cairn.cluster.v1.Cluster/ListNodes"
 	Cluster_ChangeNode_FullMethodName      = "/cairn.cluster.v1.Cluster/ChangeNode"
 	Cluster_StartOperation_FullMethodName  = "/cairn.cluster.v1.Cluster/StartOperation"
@@ -80,6 +81,8 @@ type ClusterClient interface {
 	Check(ctx context.Context, in *CheckRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[CheckResponse], error)
 	// MergeRange merges the range that contains a key with its right neighbour.
 	MergeRange(ctx context.Context, in *MergeRangeRequest, opts ...grpc.CallOption) (*MergeRangeResponse, error)
+	// ChangeShard changes the settings of one shard.
+	ChangeShard(ctx context.Context, in *ChangeShardRequest, opts ...grpc.CallOption) (*ChangeShardResponse, error)
 	// ListNodes returns the members of the cluster, with their health and the reasons for their states.
 	ListNodes(ctx context.Context, in *ListNodesRequest, opts ...grpc.CallOption) (*ListNodesResponse, error)
 	// ChangeNode cordons, uncordons or recommissions a node, or permanently removes a dead one.
@@ -258,6 +261,16 @@ func (c *clusterClient) MergeRange(ctx context.Context, in *MergeRangeRequest, o
 	return out, nil
 }
 
+func (c *clusterClient) ChangeShard(ctx context.Context, in *ChangeShardRequest, opts ...grpc.CallOption) (*ChangeShardResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ChangeShardResponse)
+	err := c.cc.Invoke(ctx, Cluster_ChangeShard_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterClient) ListNodes(ctx context.Context, in *ListNodesRequest, opts ...grpc.CallOption) (*ListNodesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListNodesResponse)
@@ -409,6 +422,8 @@ type ClusterServer interface {
 	Check(*CheckRequest, grpc.ServerStreamingServer[CheckResponse]) error
 	// MergeRange merges the range that contains a key with its right neighbour.
 	MergeRange(context.Context, *MergeRangeRequest) (*MergeRangeResponse, error)
+	// ChangeShard changes the settings of one shard.
+	ChangeShard(context.Context, *ChangeShardRequest) (*ChangeShardResponse, error)
 	// ListNodes returns the members of the cluster, with their health and the reasons for their states.
 	ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error)
 	// ChangeNode cordons, uncordons or recommissions a node, or permanently removes a dead one.
@@ -479,6 +494,9 @@ func (UnimplementedClusterServer) Check(*CheckRequest, grpc.ServerStreamingServe
 }
 func (UnimplementedClusterServer) MergeRange(context.Context, *MergeRangeRequest) (*MergeRangeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method MergeRange not implemented")
+}
+func (UnimplementedClusterServer) ChangeShard(context.Context, *ChangeShardRequest) (*ChangeShardResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ChangeShard not implemented")
 }
 func (UnimplementedClusterServer) ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListNodes not implemented")
@@ -779,6 +797,24 @@ func _Cluster_MergeRange_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_ChangeShard_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ChangeShardRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).ChangeShard(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_ChangeShard_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).ChangeShard(ctx, req.(*ChangeShardRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Cluster_ListNodes_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListNodesRequest)
 	if err := dec(in); err != nil {
@@ -1028,6 +1064,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "MergeRange",
 			Handler:    _Cluster_MergeRange_Handler,
+		},
+		{
+			MethodName: "ChangeShard",
+			Handler:    _Cluster_ChangeShard_Handler,
 		},
 		{
 			MethodName: "ListNodes",

@@ -56,6 +56,7 @@ type Command struct {
 	//	*Command_UnpublishDescriptor
 	//	*Command_ContinueDelete
 	//	*Command_SetShardLeader
+	//	*Command_ChangeShard
 	Body          isCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -301,6 +302,15 @@ func (x *Command) GetSetShardLeader() *SetShardLeader {
 	return nil
 }
 
+func (x *Command) GetChangeShard() *ChangeShard {
+	if x != nil {
+		if x, ok := x.Body.(*Command_ChangeShard); ok {
+			return x.ChangeShard
+		}
+	}
+	return nil
+}
+
 type isCommand_Body interface {
 	isCommand_Body()
 }
@@ -389,6 +399,10 @@ type Command_SetShardLeader struct {
 	SetShardLeader *SetShardLeader `protobuf:"bytes,31,opt,name=set_shard_leader,json=setShardLeader,proto3,oneof"`
 }
 
+type Command_ChangeShard struct {
+	ChangeShard *ChangeShard `protobuf:"bytes,32,opt,name=change_shard,json=changeShard,proto3,oneof"`
+}
+
 func (*Command_Put) isCommand_Body() {}
 
 func (*Command_DeleteRange) isCommand_Body() {}
@@ -430,6 +444,8 @@ func (*Command_UnpublishDescriptor) isCommand_Body() {}
 func (*Command_ContinueDelete) isCommand_Body() {}
 
 func (*Command_SetShardLeader) isCommand_Body() {}
+
+func (*Command_ChangeShard) isCommand_Body() {}
 
 // BulkDelete is a deletion that exceeds delete_bytes. It took effect at `revision`, as a whole; later entries write the
 // remaining tombstones. Until then readers synthesize them from this record (kv/eval/bulk.go).
@@ -2555,11 +2571,109 @@ func (x *SetShardLeaderResponse) GetDescriptor_() *metapb.RangeDescriptor {
 	return nil
 }
 
+// ChangeShard changes the given fields of a shard's settings.
+type ChangeShard struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Paused        *bool                  `protobuf:"varint,1,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
+	AcceptLoss    *bool                  `protobuf:"varint,2,opt,name=accept_loss,json=acceptLoss,proto3,oneof" json:"accept_loss,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangeShard) Reset() {
+	*x = ChangeShard{}
+	mi := &file_api_kvpb_command_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangeShard) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangeShard) ProtoMessage() {}
+
+func (x *ChangeShard) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangeShard.ProtoReflect.Descriptor instead.
+func (*ChangeShard) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *ChangeShard) GetPaused() bool {
+	if x != nil && x.Paused != nil {
+		return *x.Paused
+	}
+	return false
+}
+
+func (x *ChangeShard) GetAcceptLoss() bool {
+	if x != nil && x.AcceptLoss != nil {
+		return *x.AcceptLoss
+	}
+	return false
+}
+
+type ChangeShardResponse struct {
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Descriptor_   *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"` // after the command
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ChangeShardResponse) Reset() {
+	*x = ChangeShardResponse{}
+	mi := &file_api_kvpb_command_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ChangeShardResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ChangeShardResponse) ProtoMessage() {}
+
+func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ChangeShardResponse.ProtoReflect.Descriptor instead.
+func (*ChangeShardResponse) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *ChangeShardResponse) GetDescriptor_() *metapb.RangeDescriptor {
+	if x != nil {
+		return x.Descriptor_
+	}
+	return nil
+}
+
 var File_api_kvpb_command_proto protoreflect.FileDescriptor
 
 const file_api_kvpb_command_proto_rawDesc = "" +
 	"\n" +
-	"\x16api/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\"\xee\t\n" +
+	"\x16api/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\"\xad\n" +
+	"\n" +
 	"\aCommand\x12\x1d\n" +
 	"\n" +
 	"now_micros\x18\x01 \x01(\x03R\tnowMicros\x12!\n" +
@@ -2589,7 +2703,8 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\bsubsumed\x18\x1c \x01(\v2\x15.cairn.kv.v1.SubsumedH\x00R\bsubsumed\x12U\n" +
 	"\x14unpublish_descriptor\x18\x1d \x01(\v2 .cairn.kv.v1.UnpublishDescriptorH\x00R\x13unpublishDescriptor\x12F\n" +
 	"\x0fcontinue_delete\x18\x1e \x01(\v2\x1b.cairn.kv.v1.ContinueDeleteH\x00R\x0econtinueDelete\x12G\n" +
-	"\x10set_shard_leader\x18\x1f \x01(\v2\x1b.cairn.kv.v1.SetShardLeaderH\x00R\x0esetShardLeaderB\x06\n" +
+	"\x10set_shard_leader\x18\x1f \x01(\v2\x1b.cairn.kv.v1.SetShardLeaderH\x00R\x0esetShardLeader\x12=\n" +
+	"\fchange_shard\x18  \x01(\v2\x18.cairn.kv.v1.ChangeShardH\x00R\vchangeShardB\x06\n" +
 	"\x04body\"\xda\x01\n" +
 	"\n" +
 	"BulkDelete\x12\x1a\n" +
@@ -2737,6 +2852,16 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\x16SetShardLeaderResponse\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
+	"descriptor\"k\n" +
+	"\vChangeShard\x12\x1b\n" +
+	"\x06paused\x18\x01 \x01(\bH\x00R\x06paused\x88\x01\x01\x12$\n" +
+	"\vaccept_loss\x18\x02 \x01(\bH\x01R\n" +
+	"acceptLoss\x88\x01\x01B\t\n" +
+	"\a_pausedB\x0e\n" +
+	"\f_accept_loss\"U\n" +
+	"\x13ChangeShardResponse\x12>\n" +
+	"\n" +
+	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptorB#Z!github.com/cairndb/cairn/api/kvpbb\x06proto3"
 
 var (
@@ -2751,7 +2876,7 @@ func file_api_kvpb_command_proto_rawDescGZIP() []byte {
 	return file_api_kvpb_command_proto_rawDescData
 }
 
-var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_api_kvpb_command_proto_goTypes = []any{
 	(*Command)(nil),                     // 0: cairn.kv.v1.Command
 	(*BulkDelete)(nil),                  // 1: cairn.kv.v1.BulkDelete
@@ -2793,8 +2918,10 @@ var file_api_kvpb_command_proto_goTypes = []any{
 	(*LeaseDetachResponse)(nil),         // 37: cairn.kv.v1.LeaseDetachResponse
 	(*SetShardLeader)(nil),              // 38: cairn.kv.v1.SetShardLeader
 	(*SetShardLeaderResponse)(nil),      // 39: cairn.kv.v1.SetShardLeaderResponse
-	(*metapb.RangeDescriptor)(nil),      // 40: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardLeader)(nil),          // 41: cairn.meta.v1.ShardLeader
+	(*ChangeShard)(nil),                 // 40: cairn.kv.v1.ChangeShard
+	(*ChangeShardResponse)(nil),         // 41: cairn.kv.v1.ChangeShardResponse
+	(*metapb.RangeDescriptor)(nil),      // 42: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardLeader)(nil),          // 43: cairn.meta.v1.ShardLeader
 }
 var file_api_kvpb_command_proto_depIdxs = []int32{
 	25, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
@@ -2814,38 +2941,40 @@ var file_api_kvpb_command_proto_depIdxs = []int32{
 	22, // 14: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
 	3,  // 15: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
 	38, // 16: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
-	1,  // 17: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
-	40, // 18: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 19: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 20: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 21: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	9,  // 22: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
-	40, // 23: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	9,  // 24: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
-	40, // 25: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 26: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 27: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 28: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 29: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 30: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 31: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
-	40, // 32: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	27, // 33: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	28, // 34: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
-	28, // 35: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
-	28, // 36: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
-	27, // 37: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	28, // 38: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
-	27, // 39: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	28, // 40: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
-	28, // 41: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
-	41, // 42: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
-	40, // 43: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // [44:44] is the sub-list for method output_type
-	44, // [44:44] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	40, // 17: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
+	1,  // 18: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
+	42, // 19: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 20: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 21: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 22: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	9,  // 23: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
+	42, // 24: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	9,  // 25: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
+	42, // 26: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 27: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 28: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 29: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 30: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 31: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 32: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 33: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	27, // 34: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	28, // 35: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
+	28, // 36: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
+	28, // 37: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
+	27, // 38: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	28, // 39: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
+	27, // 40: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	28, // 41: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
+	28, // 42: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
+	43, // 43: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
+	42, // 44: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	42, // 45: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	46, // [46:46] is the sub-list for method output_type
+	46, // [46:46] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_api_kvpb_command_proto_init() }
@@ -2875,14 +3004,16 @@ func file_api_kvpb_command_proto_init() {
 		(*Command_UnpublishDescriptor)(nil),
 		(*Command_ContinueDelete)(nil),
 		(*Command_SetShardLeader)(nil),
+		(*Command_ChangeShard)(nil),
 	}
+	file_api_kvpb_command_proto_msgTypes[40].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_kvpb_command_proto_rawDesc), len(file_api_kvpb_command_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   40,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

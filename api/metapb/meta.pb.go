@@ -361,6 +361,56 @@ func (KeyspaceState) EnumDescriptor() ([]byte, []int) {
 	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
 }
 
+// ShardElection selects who elects the leader of a shard.
+type ShardElection int32
+
+const (
+	ShardElection_SHARD_ELECTION_UNSPECIFIED ShardElection = 0
+	ShardElection_SHARD_ELECTION_CAIRN       ShardElection = 1
+	ShardElection_SHARD_ELECTION_DATABASE    ShardElection = 2 // the database has a consensus protocol; Cairn places its members
+)
+
+// Enum value maps for ShardElection.
+var (
+	ShardElection_name = map[int32]string{
+		0: "SHARD_ELECTION_UNSPECIFIED",
+		1: "SHARD_ELECTION_CAIRN",
+		2: "SHARD_ELECTION_DATABASE",
+	}
+	ShardElection_value = map[string]int32{
+		"SHARD_ELECTION_UNSPECIFIED": 0,
+		"SHARD_ELECTION_CAIRN":       1,
+		"SHARD_ELECTION_DATABASE":    2,
+	}
+)
+
+func (x ShardElection) Enum() *ShardElection {
+	p := new(ShardElection)
+	*p = x
+	return p
+}
+
+func (x ShardElection) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ShardElection) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_metapb_meta_proto_enumTypes[6].Descriptor()
+}
+
+func (ShardElection) Type() protoreflect.EnumType {
+	return &file_api_metapb_meta_proto_enumTypes[6]
+}
+
+func (x ShardElection) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ShardElection.Descriptor instead.
+func (ShardElection) EnumDescriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
+}
+
 // ShardAcks tells which copies of a shard must hold a write before the client is told that it succeeded.
 type ShardAcks int32
 
@@ -395,11 +445,11 @@ func (x ShardAcks) String() string {
 }
 
 func (ShardAcks) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[6].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[7].Descriptor()
 }
 
 func (ShardAcks) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[6]
+	return &file_api_metapb_meta_proto_enumTypes[7]
 }
 
 func (x ShardAcks) Number() protoreflect.EnumNumber {
@@ -408,7 +458,7 @@ func (x ShardAcks) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ShardAcks.Descriptor instead.
 func (ShardAcks) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
 }
 
 // Replica is a replica of a range on a node. A range never uses a replica_id twice.
@@ -489,8 +539,9 @@ type RangeDescriptor struct {
 	Absorbing uint64 `protobuf:"varint,9,opt,name=absorbing,proto3" json:"absorbing,omitempty"`
 	Sticky    bool   `protobuf:"varint,10,opt,name=sticky,proto3" json:"sticky,omitempty"` // created by a manual split: never merged into its left neighbour automatically
 	// Number of times that the range, or a range that it was split from, was recovered from the permanent loss of its quorum.
-	Recovery      uint64       `protobuf:"varint,11,opt,name=recovery,proto3" json:"recovery,omitempty"`
-	ShardLeader   *ShardLeader `protobuf:"bytes,12,opt,name=shard_leader,json=shardLeader,proto3" json:"shard_leader,omitempty"` // of a range that stands for a shard of the database; unset: the shard never had a leader
+	Recovery      uint64         `protobuf:"varint,11,opt,name=recovery,proto3" json:"recovery,omitempty"`
+	ShardLeader   *ShardLeader   `protobuf:"bytes,12,opt,name=shard_leader,json=shardLeader,proto3" json:"shard_leader,omitempty"` // of a range that stands for a shard of the database; unset: the shard never had a leader
+	Shard         *ShardSettings `protobuf:"bytes,13,opt,name=shard,proto3" json:"shard,omitempty"`                                // set if the range stands for a shard
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -609,6 +660,159 @@ func (x *RangeDescriptor) GetShardLeader() *ShardLeader {
 	return nil
 }
 
+func (x *RangeDescriptor) GetShard() *ShardSettings {
+	if x != nil {
+		return x.Shard
+	}
+	return nil
+}
+
+// ShardSettings are the settings of one shard. They repeat those of its group, so that the shard depends on no other range.
+type ShardSettings struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Group         string                 `protobuf:"bytes,1,opt,name=group,proto3" json:"group,omitempty"`
+	Acks          ShardAcks              `protobuf:"varint,2,opt,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"`
+	Election      ShardElection          `protobuf:"varint,3,opt,name=election,proto3,enum=cairn.meta.v1.ShardElection" json:"election,omitempty"`
+	Paused        bool                   `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`                           // no copy moves, and no other copy becomes the leader
+	AcceptLoss    bool                   `protobuf:"varint,5,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"` // the next leader is chosen as if the lost copies had been empty; cleared when its epoch begins
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardSettings) Reset() {
+	*x = ShardSettings{}
+	mi := &file_api_metapb_meta_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardSettings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardSettings) ProtoMessage() {}
+
+func (x *ShardSettings) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardSettings.ProtoReflect.Descriptor instead.
+func (*ShardSettings) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ShardSettings) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ShardSettings) GetAcks() ShardAcks {
+	if x != nil {
+		return x.Acks
+	}
+	return ShardAcks_SHARD_ACKS_UNSPECIFIED
+}
+
+func (x *ShardSettings) GetElection() ShardElection {
+	if x != nil {
+		return x.Election
+	}
+	return ShardElection_SHARD_ELECTION_UNSPECIFIED
+}
+
+func (x *ShardSettings) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
+func (x *ShardSettings) GetAcceptLoss() bool {
+	if x != nil {
+		return x.AcceptLoss
+	}
+	return false
+}
+
+// ShardCopy records, in the store of a node, that the node's storage holds data for a range. It outlives the replica until the storage has deleted the data.
+type ShardCopy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Group         string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	Shard         uint32                 `protobuf:"varint,3,opt,name=shard,proto3" json:"shard,omitempty"`
+	ReplicaId     uint64                 `protobuf:"varint,4,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"` // latest replica whose copy may have acknowledged writes; 0: the storage has only accepted an epoch
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardCopy) Reset() {
+	*x = ShardCopy{}
+	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardCopy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardCopy) ProtoMessage() {}
+
+func (x *ShardCopy) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardCopy.ProtoReflect.Descriptor instead.
+func (*ShardCopy) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ShardCopy) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *ShardCopy) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ShardCopy) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *ShardCopy) GetReplicaId() uint64 {
+	if x != nil {
+		return x.ReplicaId
+	}
+	return 0
+}
+
 // ShardLeader is the latest leader of a shard: the copy that may serve clients from its epoch on, until a later epoch begins.
 type ShardLeader struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -630,7 +834,7 @@ type ShardLeader struct {
 
 func (x *ShardLeader) Reset() {
 	*x = ShardLeader{}
-	mi := &file_api_metapb_meta_proto_msgTypes[2]
+	mi := &file_api_metapb_meta_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -642,7 +846,7 @@ func (x *ShardLeader) String() string {
 func (*ShardLeader) ProtoMessage() {}
 
 func (x *ShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[2]
+	mi := &file_api_metapb_meta_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -655,7 +859,7 @@ func (x *ShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardLeader.ProtoReflect.Descriptor instead.
 func (*ShardLeader) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{2}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ShardLeader) GetEpoch() uint64 {
@@ -725,7 +929,7 @@ type ShardPosition struct {
 
 func (x *ShardPosition) Reset() {
 	*x = ShardPosition{}
-	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	mi := &file_api_metapb_meta_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -737,7 +941,7 @@ func (x *ShardPosition) String() string {
 func (*ShardPosition) ProtoMessage() {}
 
 func (x *ShardPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[3]
+	mi := &file_api_metapb_meta_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -750,7 +954,7 @@ func (x *ShardPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPosition.ProtoReflect.Descriptor instead.
 func (*ShardPosition) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ShardPosition) GetEpoch() uint64 {
@@ -780,7 +984,7 @@ type Frozen struct {
 
 func (x *Frozen) Reset() {
 	*x = Frozen{}
-	mi := &file_api_metapb_meta_proto_msgTypes[4]
+	mi := &file_api_metapb_meta_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -792,7 +996,7 @@ func (x *Frozen) String() string {
 func (*Frozen) ProtoMessage() {}
 
 func (x *Frozen) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[4]
+	mi := &file_api_metapb_meta_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -805,7 +1009,7 @@ func (x *Frozen) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Frozen.ProtoReflect.Descriptor instead.
 func (*Frozen) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Frozen) GetIntoRangeId() uint64 {
@@ -840,7 +1044,7 @@ type LocalityTier struct {
 
 func (x *LocalityTier) Reset() {
 	*x = LocalityTier{}
-	mi := &file_api_metapb_meta_proto_msgTypes[5]
+	mi := &file_api_metapb_meta_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -852,7 +1056,7 @@ func (x *LocalityTier) String() string {
 func (*LocalityTier) ProtoMessage() {}
 
 func (x *LocalityTier) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[5]
+	mi := &file_api_metapb_meta_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -865,7 +1069,7 @@ func (x *LocalityTier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LocalityTier.ProtoReflect.Descriptor instead.
 func (*LocalityTier) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *LocalityTier) GetKey() string {
@@ -911,7 +1115,7 @@ type NodeRecord struct {
 
 func (x *NodeRecord) Reset() {
 	*x = NodeRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	mi := &file_api_metapb_meta_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -923,7 +1127,7 @@ func (x *NodeRecord) String() string {
 func (*NodeRecord) ProtoMessage() {}
 
 func (x *NodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[6]
+	mi := &file_api_metapb_meta_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -936,7 +1140,7 @@ func (x *NodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeRecord.ProtoReflect.Descriptor instead.
 func (*NodeRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *NodeRecord) GetNodeId() uint64 {
@@ -1090,7 +1294,7 @@ type StorageAgent struct {
 
 func (x *StorageAgent) Reset() {
 	*x = StorageAgent{}
-	mi := &file_api_metapb_meta_proto_msgTypes[7]
+	mi := &file_api_metapb_meta_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1102,7 +1306,7 @@ func (x *StorageAgent) String() string {
 func (*StorageAgent) ProtoMessage() {}
 
 func (x *StorageAgent) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[7]
+	mi := &file_api_metapb_meta_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1115,7 +1319,7 @@ func (x *StorageAgent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorageAgent.ProtoReflect.Descriptor instead.
 func (*StorageAgent) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StorageAgent) GetGroup() string {
@@ -1146,7 +1350,7 @@ type Start struct {
 
 func (x *Start) Reset() {
 	*x = Start{}
-	mi := &file_api_metapb_meta_proto_msgTypes[8]
+	mi := &file_api_metapb_meta_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1158,7 +1362,7 @@ func (x *Start) String() string {
 func (*Start) ProtoMessage() {}
 
 func (x *Start) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[8]
+	mi := &file_api_metapb_meta_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1171,7 +1375,7 @@ func (x *Start) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Start.ProtoReflect.Descriptor instead.
 func (*Start) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Start) GetCount() uint64 {
@@ -1206,7 +1410,7 @@ type Lineage struct {
 
 func (x *Lineage) Reset() {
 	*x = Lineage{}
-	mi := &file_api_metapb_meta_proto_msgTypes[9]
+	mi := &file_api_metapb_meta_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1218,7 +1422,7 @@ func (x *Lineage) String() string {
 func (*Lineage) ProtoMessage() {}
 
 func (x *Lineage) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[9]
+	mi := &file_api_metapb_meta_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1231,7 +1435,7 @@ func (x *Lineage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lineage.ProtoReflect.Descriptor instead.
 func (*Lineage) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{9}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Lineage) GetCount() uint64 {
@@ -1265,13 +1469,14 @@ type NodeLoad struct {
 	SnapshotsSending       uint32                 `protobuf:"varint,12,opt,name=snapshots_sending,json=snapshotsSending,proto3" json:"snapshots_sending,omitempty"`
 	SnapshotsReceiving     uint32                 `protobuf:"varint,13,opt,name=snapshots_receiving,json=snapshotsReceiving,proto3" json:"snapshots_receiving,omitempty"`
 	SnapshotBytesPerSecond uint64                 `protobuf:"varint,14,opt,name=snapshot_bytes_per_second,json=snapshotBytesPerSecond,proto3" json:"snapshot_bytes_per_second,omitempty"` // sent and received
+	CopyingPaused          string                 `protobuf:"bytes,15,opt,name=copying_paused,json=copyingPaused,proto3" json:"copying_paused,omitempty"`                                 // reason why the node has paused the copying of shards; empty: it has not
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
 
 func (x *NodeLoad) Reset() {
 	*x = NodeLoad{}
-	mi := &file_api_metapb_meta_proto_msgTypes[10]
+	mi := &file_api_metapb_meta_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1283,7 +1488,7 @@ func (x *NodeLoad) String() string {
 func (*NodeLoad) ProtoMessage() {}
 
 func (x *NodeLoad) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[10]
+	mi := &file_api_metapb_meta_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1296,7 +1501,7 @@ func (x *NodeLoad) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeLoad.ProtoReflect.Descriptor instead.
 func (*NodeLoad) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{10}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *NodeLoad) GetReplicas() uint64 {
@@ -1397,6 +1602,13 @@ func (x *NodeLoad) GetSnapshotBytesPerSecond() uint64 {
 	return 0
 }
 
+func (x *NodeLoad) GetCopyingPaused() string {
+	if x != nil {
+		return x.CopyingPaused
+	}
+	return ""
+}
+
 // HeartbeatRequest is sent by every node to the leader of `sys`, about once a second.
 type HeartbeatRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1414,7 +1626,7 @@ type HeartbeatRequest struct {
 
 func (x *HeartbeatRequest) Reset() {
 	*x = HeartbeatRequest{}
-	mi := &file_api_metapb_meta_proto_msgTypes[11]
+	mi := &file_api_metapb_meta_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1426,7 +1638,7 @@ func (x *HeartbeatRequest) String() string {
 func (*HeartbeatRequest) ProtoMessage() {}
 
 func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[11]
+	mi := &file_api_metapb_meta_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1439,7 +1651,7 @@ func (x *HeartbeatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatRequest.ProtoReflect.Descriptor instead.
 func (*HeartbeatRequest) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{11}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *HeartbeatRequest) GetNodeId() uint64 {
@@ -1511,7 +1723,7 @@ type PeerReport struct {
 
 func (x *PeerReport) Reset() {
 	*x = PeerReport{}
-	mi := &file_api_metapb_meta_proto_msgTypes[12]
+	mi := &file_api_metapb_meta_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1523,7 +1735,7 @@ func (x *PeerReport) String() string {
 func (*PeerReport) ProtoMessage() {}
 
 func (x *PeerReport) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[12]
+	mi := &file_api_metapb_meta_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1536,7 +1748,7 @@ func (x *PeerReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PeerReport.ProtoReflect.Descriptor instead.
 func (*PeerReport) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{12}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PeerReport) GetNodeId() uint64 {
@@ -1579,7 +1791,7 @@ type HeartbeatResponse struct {
 
 func (x *HeartbeatResponse) Reset() {
 	*x = HeartbeatResponse{}
-	mi := &file_api_metapb_meta_proto_msgTypes[13]
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1591,7 +1803,7 @@ func (x *HeartbeatResponse) String() string {
 func (*HeartbeatResponse) ProtoMessage() {}
 
 func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[13]
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1604,7 +1816,7 @@ func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatResponse.ProtoReflect.Descriptor instead.
 func (*HeartbeatResponse) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{13}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *HeartbeatResponse) GetOwn() *NodeRecord {
@@ -1646,7 +1858,7 @@ type NodeHealth struct {
 
 func (x *NodeHealth) Reset() {
 	*x = NodeHealth{}
-	mi := &file_api_metapb_meta_proto_msgTypes[14]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1658,7 +1870,7 @@ func (x *NodeHealth) String() string {
 func (*NodeHealth) ProtoMessage() {}
 
 func (x *NodeHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[14]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1671,7 +1883,7 @@ func (x *NodeHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHealth.ProtoReflect.Descriptor instead.
 func (*NodeHealth) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{14}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *NodeHealth) GetNodeId() uint64 {
@@ -1750,7 +1962,7 @@ type Constraint struct {
 
 func (x *Constraint) Reset() {
 	*x = Constraint{}
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1762,7 +1974,7 @@ func (x *Constraint) String() string {
 func (*Constraint) ProtoMessage() {}
 
 func (x *Constraint) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1775,7 +1987,7 @@ func (x *Constraint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Constraint.ProtoReflect.Descriptor instead.
 func (*Constraint) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Constraint) GetKind() ConstraintKind {
@@ -1818,7 +2030,7 @@ type PlacementPolicy struct {
 
 func (x *PlacementPolicy) Reset() {
 	*x = PlacementPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1830,7 +2042,7 @@ func (x *PlacementPolicy) String() string {
 func (*PlacementPolicy) ProtoMessage() {}
 
 func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1843,7 +2055,7 @@ func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementPolicy.ProtoReflect.Descriptor instead.
 func (*PlacementPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PlacementPolicy) GetReplicas() uint32 {
@@ -1886,7 +2098,7 @@ type ClusterPolicy struct {
 
 func (x *ClusterPolicy) Reset() {
 	*x = ClusterPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1898,7 +2110,7 @@ func (x *ClusterPolicy) String() string {
 func (*ClusterPolicy) ProtoMessage() {}
 
 func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1911,7 +2123,7 @@ func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterPolicy.ProtoReflect.Descriptor instead.
 func (*ClusterPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ClusterPolicy) GetFailedAfterMillis() uint64 {
@@ -1998,7 +2210,7 @@ type PolicyRecord struct {
 
 func (x *PolicyRecord) Reset() {
 	*x = PolicyRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2010,7 +2222,7 @@ func (x *PolicyRecord) String() string {
 func (*PolicyRecord) ProtoMessage() {}
 
 func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2023,7 +2235,7 @@ func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyRecord.ProtoReflect.Descriptor instead.
 func (*PolicyRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PolicyRecord) GetKeyspaceId() uint64 {
@@ -2091,7 +2303,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2103,7 +2315,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2116,7 +2328,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Operation) GetOpId() uint64 {
@@ -2275,7 +2487,7 @@ type Explanation struct {
 
 func (x *Explanation) Reset() {
 	*x = Explanation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2287,7 +2499,7 @@ func (x *Explanation) String() string {
 func (*Explanation) ProtoMessage() {}
 
 func (x *Explanation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2300,7 +2512,7 @@ func (x *Explanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Explanation.ProtoReflect.Descriptor instead.
 func (*Explanation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Explanation) GetRange() *RangeDescriptor {
@@ -2367,7 +2579,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2379,7 +2591,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2392,7 +2604,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Candidate) GetNodeId() uint64 {
@@ -2453,7 +2665,7 @@ type KeyspaceRecord struct {
 
 func (x *KeyspaceRecord) Reset() {
 	*x = KeyspaceRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2465,7 +2677,7 @@ func (x *KeyspaceRecord) String() string {
 func (*KeyspaceRecord) ProtoMessage() {}
 
 func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2478,7 +2690,7 @@ func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceRecord.ProtoReflect.Descriptor instead.
 func (*KeyspaceRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *KeyspaceRecord) GetKeyspaceId() uint64 {
@@ -2536,13 +2748,14 @@ type ShardGroup struct {
 	Shards        uint32                 `protobuf:"varint,1,opt,name=shards,proto3" json:"shards,omitempty"` // fixed
 	Acks          ShardAcks              `protobuf:"varint,2,opt,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"`
 	Nodes         []uint64               `protobuf:"varint,3,rep,packed,name=nodes,proto3" json:"nodes,omitempty"` // nodes that get the first copies, in turn
+	Election      ShardElection          `protobuf:"varint,4,opt,name=election,proto3,enum=cairn.meta.v1.ShardElection" json:"election,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShardGroup) Reset() {
 	*x = ShardGroup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2554,7 +2767,7 @@ func (x *ShardGroup) String() string {
 func (*ShardGroup) ProtoMessage() {}
 
 func (x *ShardGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2567,7 +2780,7 @@ func (x *ShardGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGroup.ProtoReflect.Descriptor instead.
 func (*ShardGroup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ShardGroup) GetShards() uint32 {
@@ -2591,6 +2804,13 @@ func (x *ShardGroup) GetNodes() []uint64 {
 	return nil
 }
 
+func (x *ShardGroup) GetElection() ShardElection {
+	if x != nil {
+		return x.Election
+	}
+	return ShardElection_SHARD_ELECTION_UNSPECIFIED
+}
+
 // StoreIdentity is the first record of a store (engine key 0x01).
 type StoreIdentity struct {
 	state                    protoimpl.MessageState `protogen:"open.v1"`
@@ -2606,7 +2826,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2618,7 +2838,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2631,7 +2851,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -2687,7 +2907,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2699,7 +2919,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2712,7 +2932,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -2741,7 +2961,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2753,7 +2973,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2766,7 +2986,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -2799,7 +3019,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12.\n" +
-	"\x04role\x18\x03 \x01(\x0e2\x1a.cairn.meta.v1.ReplicaRoleR\x04role\"\xb1\x03\n" +
+	"\x04role\x18\x03 \x01(\x0e2\x1a.cairn.meta.v1.ReplicaRoleR\x04role\"\xe5\x03\n" +
 	"\x0fRangeDescriptor\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1f\n" +
 	"\vkeyspace_id\x18\x02 \x01(\x04R\n" +
@@ -2816,7 +3036,21 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x06sticky\x18\n" +
 	" \x01(\bR\x06sticky\x12\x1a\n" +
 	"\brecovery\x18\v \x01(\x04R\brecovery\x12=\n" +
-	"\fshard_leader\x18\f \x01(\v2\x1a.cairn.meta.v1.ShardLeaderR\vshardLeader\"\x97\x02\n" +
+	"\fshard_leader\x18\f \x01(\v2\x1a.cairn.meta.v1.ShardLeaderR\vshardLeader\x122\n" +
+	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\"\xc6\x01\n" +
+	"\rShardSettings\x12\x14\n" +
+	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
+	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
+	"\belection\x18\x03 \x01(\x0e2\x1c.cairn.meta.v1.ShardElectionR\belection\x12\x16\n" +
+	"\x06paused\x18\x04 \x01(\bR\x06paused\x12\x1f\n" +
+	"\vaccept_loss\x18\x05 \x01(\bR\n" +
+	"acceptLoss\"q\n" +
+	"\tShardCopy\x12\x19\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
+	"\x05shard\x18\x03 \x01(\rR\x05shard\x12\x1d\n" +
+	"\n" +
+	"replica_id\x18\x04 \x01(\x04R\treplicaId\"\x97\x02\n" +
 	"\vShardLeader\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12\x1d\n" +
 	"\n" +
@@ -2877,7 +3111,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\rdeclared_lost\x18\x03 \x01(\bR\fdeclaredLost\"1\n" +
 	"\aLineage\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x10\n" +
-	"\x03ids\x18\x02 \x03(\x06R\x03ids\"\x8b\x04\n" +
+	"\x03ids\x18\x02 \x03(\x06R\x03ids\"\xb2\x04\n" +
 	"\bNodeLoad\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\x04R\breplicas\x12\x18\n" +
 	"\aleaders\x18\x02 \x01(\x04R\aleaders\x12\x14\n" +
@@ -2897,7 +3131,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"lateMicros\x12+\n" +
 	"\x11snapshots_sending\x18\f \x01(\rR\x10snapshotsSending\x12/\n" +
 	"\x13snapshots_receiving\x18\r \x01(\rR\x12snapshotsReceiving\x129\n" +
-	"\x19snapshot_bytes_per_second\x18\x0e \x01(\x04R\x16snapshotBytesPerSecond\"\x87\x02\n" +
+	"\x19snapshot_bytes_per_second\x18\x0e \x01(\x04R\x16snapshotBytesPerSecond\x12%\n" +
+	"\x0ecopying_paused\x18\x0f \x01(\tR\rcopyingPaused\"\x87\x02\n" +
 	"\x10HeartbeatRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x14\n" +
@@ -3016,12 +3251,13 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05first\x18\x05 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05first\x12.\n" +
 	"\x13created_unix_micros\x18\x06 \x01(\x03R\x11createdUnixMicros\x12:\n" +
 	"\vshard_group\x18\a \x01(\v2\x19.cairn.meta.v1.ShardGroupR\n" +
-	"shardGroup\"h\n" +
+	"shardGroup\"\xa2\x01\n" +
 	"\n" +
 	"ShardGroup\x12\x16\n" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x12\x14\n" +
-	"\x05nodes\x18\x03 \x03(\x04R\x05nodes\"\xd3\x01\n" +
+	"\x05nodes\x18\x03 \x03(\x04R\x05nodes\x128\n" +
+	"\belection\x18\x04 \x01(\x0e2\x1c.cairn.meta.v1.ShardElectionR\belection\"\xd3\x01\n" +
 	"\rStoreIdentity\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x12\x17\n" +
@@ -3075,7 +3311,11 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x1aKEYSPACE_STATE_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17KEYSPACE_STATE_CREATING\x10\x01\x12\x19\n" +
 	"\x15KEYSPACE_STATE_ACTIVE\x10\x02\x12\x1b\n" +
-	"\x17KEYSPACE_STATE_DROPPING\x10\x03*V\n" +
+	"\x17KEYSPACE_STATE_DROPPING\x10\x03*f\n" +
+	"\rShardElection\x12\x1e\n" +
+	"\x1aSHARD_ELECTION_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14SHARD_ELECTION_CAIRN\x10\x01\x12\x1b\n" +
+	"\x17SHARD_ELECTION_DATABASE\x10\x02*V\n" +
 	"\tShardAcks\x12\x1a\n" +
 	"\x16SHARD_ACKS_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13SHARD_ACKS_MAJORITY\x10\x01\x12\x14\n" +
@@ -3093,8 +3333,8 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 	return file_api_metapb_meta_proto_rawDescData
 }
 
-var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: cairn.meta.v1.ReplicaRole
 	(NodeState)(0),            // 1: cairn.meta.v1.NodeState
@@ -3102,72 +3342,79 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(OperationKind)(0),        // 3: cairn.meta.v1.OperationKind
 	(OperationState)(0),       // 4: cairn.meta.v1.OperationState
 	(KeyspaceState)(0),        // 5: cairn.meta.v1.KeyspaceState
-	(ShardAcks)(0),            // 6: cairn.meta.v1.ShardAcks
-	(*Replica)(nil),           // 7: cairn.meta.v1.Replica
-	(*RangeDescriptor)(nil),   // 8: cairn.meta.v1.RangeDescriptor
-	(*ShardLeader)(nil),       // 9: cairn.meta.v1.ShardLeader
-	(*ShardPosition)(nil),     // 10: cairn.meta.v1.ShardPosition
-	(*Frozen)(nil),            // 11: cairn.meta.v1.Frozen
-	(*LocalityTier)(nil),      // 12: cairn.meta.v1.LocalityTier
-	(*NodeRecord)(nil),        // 13: cairn.meta.v1.NodeRecord
-	(*StorageAgent)(nil),      // 14: cairn.meta.v1.StorageAgent
-	(*Start)(nil),             // 15: cairn.meta.v1.Start
-	(*Lineage)(nil),           // 16: cairn.meta.v1.Lineage
-	(*NodeLoad)(nil),          // 17: cairn.meta.v1.NodeLoad
-	(*HeartbeatRequest)(nil),  // 18: cairn.meta.v1.HeartbeatRequest
-	(*PeerReport)(nil),        // 19: cairn.meta.v1.PeerReport
-	(*HeartbeatResponse)(nil), // 20: cairn.meta.v1.HeartbeatResponse
-	(*NodeHealth)(nil),        // 21: cairn.meta.v1.NodeHealth
-	(*Constraint)(nil),        // 22: cairn.meta.v1.Constraint
-	(*PlacementPolicy)(nil),   // 23: cairn.meta.v1.PlacementPolicy
-	(*ClusterPolicy)(nil),     // 24: cairn.meta.v1.ClusterPolicy
-	(*PolicyRecord)(nil),      // 25: cairn.meta.v1.PolicyRecord
-	(*Operation)(nil),         // 26: cairn.meta.v1.Operation
-	(*Explanation)(nil),       // 27: cairn.meta.v1.Explanation
-	(*Candidate)(nil),         // 28: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),    // 29: cairn.meta.v1.KeyspaceRecord
-	(*ShardGroup)(nil),        // 30: cairn.meta.v1.ShardGroup
-	(*StoreIdentity)(nil),     // 31: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),       // 32: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),       // 33: cairn.meta.v1.NodeAddress
+	(ShardElection)(0),        // 6: cairn.meta.v1.ShardElection
+	(ShardAcks)(0),            // 7: cairn.meta.v1.ShardAcks
+	(*Replica)(nil),           // 8: cairn.meta.v1.Replica
+	(*RangeDescriptor)(nil),   // 9: cairn.meta.v1.RangeDescriptor
+	(*ShardSettings)(nil),     // 10: cairn.meta.v1.ShardSettings
+	(*ShardCopy)(nil),         // 11: cairn.meta.v1.ShardCopy
+	(*ShardLeader)(nil),       // 12: cairn.meta.v1.ShardLeader
+	(*ShardPosition)(nil),     // 13: cairn.meta.v1.ShardPosition
+	(*Frozen)(nil),            // 14: cairn.meta.v1.Frozen
+	(*LocalityTier)(nil),      // 15: cairn.meta.v1.LocalityTier
+	(*NodeRecord)(nil),        // 16: cairn.meta.v1.NodeRecord
+	(*StorageAgent)(nil),      // 17: cairn.meta.v1.StorageAgent
+	(*Start)(nil),             // 18: cairn.meta.v1.Start
+	(*Lineage)(nil),           // 19: cairn.meta.v1.Lineage
+	(*NodeLoad)(nil),          // 20: cairn.meta.v1.NodeLoad
+	(*HeartbeatRequest)(nil),  // 21: cairn.meta.v1.HeartbeatRequest
+	(*PeerReport)(nil),        // 22: cairn.meta.v1.PeerReport
+	(*HeartbeatResponse)(nil), // 23: cairn.meta.v1.HeartbeatResponse
+	(*NodeHealth)(nil),        // 24: cairn.meta.v1.NodeHealth
+	(*Constraint)(nil),        // 25: cairn.meta.v1.Constraint
+	(*PlacementPolicy)(nil),   // 26: cairn.meta.v1.PlacementPolicy
+	(*ClusterPolicy)(nil),     // 27: cairn.meta.v1.ClusterPolicy
+	(*PolicyRecord)(nil),      // 28: cairn.meta.v1.PolicyRecord
+	(*Operation)(nil),         // 29: cairn.meta.v1.Operation
+	(*Explanation)(nil),       // 30: cairn.meta.v1.Explanation
+	(*Candidate)(nil),         // 31: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),    // 32: cairn.meta.v1.KeyspaceRecord
+	(*ShardGroup)(nil),        // 33: cairn.meta.v1.ShardGroup
+	(*StoreIdentity)(nil),     // 34: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),       // 35: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),       // 36: cairn.meta.v1.NodeAddress
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
-	7,  // 1: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
-	11, // 2: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
-	9,  // 3: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
-	10, // 4: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
-	10, // 5: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
-	12, // 6: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
-	1,  // 7: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
-	15, // 8: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
-	14, // 9: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	17, // 10: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	19, // 11: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	13, // 12: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	21, // 13: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	17, // 14: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	19, // 15: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	2,  // 16: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	22, // 17: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	22, // 18: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	23, // 19: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	24, // 20: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	3,  // 21: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	4,  // 22: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	8,  // 23: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	28, // 24: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	5,  // 25: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	8,  // 26: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	30, // 27: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	6,  // 28: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	13, // 29: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	33, // 30: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	31, // [31:31] is the sub-list for method output_type
-	31, // [31:31] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	8,  // 1: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
+	14, // 2: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
+	12, // 3: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
+	10, // 4: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
+	7,  // 5: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
+	6,  // 6: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
+	13, // 7: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
+	13, // 8: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
+	15, // 9: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
+	1,  // 10: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
+	18, // 11: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
+	17, // 12: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
+	20, // 13: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	22, // 14: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	16, // 15: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	24, // 16: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	20, // 17: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	22, // 18: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	2,  // 19: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	25, // 20: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	25, // 21: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	26, // 22: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	27, // 23: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	3,  // 24: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	4,  // 25: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	9,  // 26: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	31, // 27: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	5,  // 28: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	9,  // 29: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	33, // 30: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	7,  // 31: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	6,  // 32: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	16, // 33: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	36, // 34: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	35, // [35:35] is the sub-list for method output_type
+	35, // [35:35] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -3180,8 +3427,8 @@ func file_api_metapb_meta_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
-			NumEnums:      7,
-			NumMessages:   27,
+			NumEnums:      8,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

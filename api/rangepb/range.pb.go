@@ -2588,6 +2588,7 @@ type ReserveResponse struct {
 	Granted          bool                   `protobuf:"varint,1,opt,name=granted,proto3" json:"granted,omitempty"`
 	Refused          string                 `protobuf:"bytes,2,opt,name=refused,proto3" json:"refused,omitempty"` // reason for refusing
 	RetryAfterMicros uint64                 `protobuf:"varint,3,opt,name=retry_after_micros,json=retryAfterMicros,proto3" json:"retry_after_micros,omitempty"`
+	Final            bool                   `protobuf:"varint,4,opt,name=final,proto3" json:"final,omitempty"` // the node's storage refuses the copy of this shard: choose another node
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -2641,6 +2642,13 @@ func (x *ReserveResponse) GetRetryAfterMicros() uint64 {
 		return x.RetryAfterMicros
 	}
 	return 0
+}
+
+func (x *ReserveResponse) GetFinal() bool {
+	if x != nil {
+		return x.Final
+	}
+	return false
 }
 
 // ReportRequest asks a node for the state of the ranges that it leads.
@@ -2794,8 +2802,9 @@ type RangeReport struct {
 	Descriptor_       *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"`
 	Bytes             uint64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	RequestsPerSecond float64                 `protobuf:"fixed64,3,opt,name=requests_per_second,json=requestsPerSecond,proto3" json:"requests_per_second,omitempty"`
-	Behind            []uint64                `protobuf:"varint,4,rep,packed,name=behind,proto3" json:"behind,omitempty"` // nodes whose replica is down or has not caught up
-	Busy              string                  `protobuf:"bytes,5,opt,name=busy,proto3" json:"busy,omitempty"`             // reason why schedulers must leave the range alone, such as a merge in progress; empty: none
+	Behind            []uint64                `protobuf:"varint,4,rep,packed,name=behind,proto3" json:"behind,omitempty"`                    // nodes whose replica is down or has not caught up
+	Busy              string                  `protobuf:"bytes,5,opt,name=busy,proto3" json:"busy,omitempty"`                                // reason why schedulers must leave the range alone, such as a merge in progress; empty: none
+	CopyMicros        int64                   `protobuf:"varint,6,opt,name=copy_micros,json=copyMicros,proto3" json:"copy_micros,omitempty"` // time to build another copy of a shard; 0: unknown
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -2863,6 +2872,13 @@ func (x *RangeReport) GetBusy() string {
 		return x.Busy
 	}
 	return ""
+}
+
+func (x *RangeReport) GetCopyMicros() int64 {
+	if x != nil {
+		return x.CopyMicros
+	}
+	return 0
 }
 
 // ChangesRequest asks a replica for the changes in a span from a revision on. The replica may lag behind.
@@ -3545,11 +3561,12 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x12%\n" +
 	"\x0etimeout_micros\x18\x05 \x01(\x04R\rtimeoutMicros\x12\x18\n" +
 	"\arelease\x18\x06 \x01(\bR\arelease\x12\x16\n" +
-	"\x06urgent\x18\a \x01(\bR\x06urgent\"s\n" +
+	"\x06urgent\x18\a \x01(\bR\x06urgent\"\x89\x01\n" +
 	"\x0fReserveResponse\x12\x18\n" +
 	"\agranted\x18\x01 \x01(\bR\agranted\x12\x18\n" +
 	"\arefused\x18\x02 \x01(\tR\arefused\x12,\n" +
-	"\x12retry_after_micros\x18\x03 \x01(\x04R\x10retryAfterMicros\"h\n" +
+	"\x12retry_after_micros\x18\x03 \x01(\x04R\x10retryAfterMicros\x12\x14\n" +
+	"\x05final\x18\x04 \x01(\bR\x05final\"h\n" +
 	"\rReportRequest\x12\x14\n" +
 	"\x05after\x18\x01 \x01(\x04R\x05after\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x1f\n" +
@@ -3561,7 +3578,7 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x06ranges\x18\x03 \x03(\v2\x1b.cairn.range.v1.RangeReportR\x06ranges\x12\x10\n" +
 	"\x03all\x18\x04 \x01(\bR\x03all\x12\x14\n" +
 	"\x05ended\x18\x05 \x03(\x04R\x05ended\x12\x12\n" +
-	"\x04more\x18\x06 \x01(\bR\x04more\"\xbf\x01\n" +
+	"\x04more\x18\x06 \x01(\bR\x04more\"\xe0\x01\n" +
 	"\vRangeReport\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -3569,7 +3586,9 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12.\n" +
 	"\x13requests_per_second\x18\x03 \x01(\x01R\x11requestsPerSecond\x12\x16\n" +
 	"\x06behind\x18\x04 \x03(\x04R\x06behind\x12\x12\n" +
-	"\x04busy\x18\x05 \x01(\tR\x04busy\"\xb8\x02\n" +
+	"\x04busy\x18\x05 \x01(\tR\x04busy\x12\x1f\n" +
+	"\vcopy_micros\x18\x06 \x01(\x03R\n" +
+	"copyMicros\"\xb8\x02\n" +
 	"\x0eChangesRequest\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x14\n" +

@@ -119,6 +119,8 @@ func checkCreate(req *clusterpb.CreateKeyspaceRequest) error {
 			return status.Error(codes.InvalidArgument, "a shard group cannot be a single keyspace")
 		case g.Shards == 0 || g.Shards > maxShards:
 			return status.Errorf(codes.InvalidArgument, "%d shards: want 1 to %d", g.Shards, maxShards)
+		case g.Election == metapb.ShardElection_SHARD_ELECTION_DATABASE && g.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC:
+			return status.Error(codes.InvalidArgument, "a database that elects its own leaders also decides when it acknowledges writes: omit --acks")
 		}
 	}
 	if req.Placement == nil {
@@ -183,7 +185,8 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 		id = id.AsSingle()
 	case req.ShardGroup != nil:
 		id, ranges = id.AsManaged(), uint64(req.ShardGroup.Shards)
-		rec.ShardGroup = &metapb.ShardGroup{Shards: req.ShardGroup.Shards, Acks: max(req.ShardGroup.Acks, metapb.ShardAcks_SHARD_ACKS_MAJORITY)}
+		rec.ShardGroup = &metapb.ShardGroup{Shards: req.ShardGroup.Shards, Acks: max(req.ShardGroup.Acks, metapb.ShardAcks_SHARD_ACKS_MAJORITY),
+			Election: max(req.ShardGroup.Election, metapb.ShardElection_SHARD_ELECTION_CAIRN)}
 		for _, n := range nodes {
 			rec.ShardGroup.Nodes = append(rec.ShardGroup.Nodes, uint64(n))
 		}
@@ -219,6 +222,7 @@ func initialRanges(rec *metapb.KeyspaceRecord) []*metapb.RangeDescriptor {
 	for i := range out {
 		d := proto.CloneOf(rec.First)
 		d.RangeId += uint64(i)
+		d.Shard = &metapb.ShardSettings{Group: rec.Name, Acks: g.Acks, Election: g.Election}
 		if i > 0 {
 			d.Start = shardKey(i)
 		}

@@ -122,6 +122,7 @@ func (a *agent) serve(s *Shards, session uint64) error {
 		a.conn.WaitForStateChange(ctx, connectivity.Ready)
 		cancel()
 	})
+	s.wg.Go(func() { a.watch(ctx, s) })
 	defer func() {
 		a.mu.Lock()
 		defer a.mu.Unlock()
@@ -268,13 +269,38 @@ func (a *agent) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 	resp, err := a.client.Status(ctx, req)
 	var out []shard.Status
 	for _, c := range resp.GetCopies() {
-		st := shard.Status{ID: shard.ID(c.Shard), Held: heldFromAgent(c.Held), Bytes: c.Bytes}
+		st := shard.Status{ID: shard.ID(c.Shard), Held: heldFromAgent(c.Held), Bytes: c.Bytes, Requests: c.Requests,
+			CopyTime: time.Duration(c.CopyMicros) * time.Microsecond, Failure: c.Failure, SetAside: c.SetAside, Leader: c.Leader, Term: shard.Epoch(c.Term)}
 		for _, f := range c.Followers {
 			st.Followers = append(st.Followers, shard.Follower{Replica: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: f.BytesLeft})
 		}
 		out = append(out, st)
 	}
 	return out, err
+}
+
+// Latency implements shard.Throttler.
+func (a *agent) Latency(ctx context.Context) (time.Duration, error) {
+	resp, err := a.client.Latency(ctx, &agentpb.LatencyRequest{})
+	return time.Duration(resp.GetMicros()) * time.Microsecond, err
+}
+
+// LimitCopying implements shard.Throttler.
+func (a *agent) LimitCopying(ctx context.Context, bytesPerSecond int64) error {
+	_, err := a.client.LimitCopying(ctx, &agentpb.LimitCopyingRequest{BytesPerSecond: bytesPerSecond})
+	return err
+}
+
+// watch passes on the agent's notifications until the session ends.
+func (a *agent) watch(ctx context.Context, s *Shards) {
+	stream, err := a.client.Watch(ctx, &agentpb.WatchRequest{})
+	for err == nil {
+		var resp *agentpb.WatchResponse
+		resp, err = stream.Recv()
+		for _, id := range resp.GetShards() {
+			s.notify(a.group, shard.ID(id))
+		}
+	}
 }
 
 func heldFromAgent(h *agentpb.Held) shard.Held {
@@ -292,7 +318,7 @@ func memberToProto(m *shard.Member) *agentpb.Member {
 func copyToProto(c *shard.Copy) *agentpb.Copy {
 	out := &agentpb.Copy{
 		Group: c.Group, Shard: uint32(c.ID), Replica: c.Replica, Epoch: uint64(c.Epoch), History: c.History, Leader: memberToProto(&c.Leader),
-		Generation: c.Generation, Lost: c.Lost,
+		Generation: c.Generation, Lost: c.Lost, Async: c.Async,
 	}
 	for i := range c.Members {
 		out.Members = append(out.Members, memberToProto(&c.Members[i]))

@@ -221,7 +221,7 @@ func (s *Shards) take(ctx context.Context, c *localCopy, g *Group, f leadership.
 	}
 	order := shard.Copy{
 		Group: g.Name, ID: c.shard, Replica: uint64(f.Replica), Epoch: shard.Epoch(next.Epoch), Members: s.members(g, f.Descriptor), Generation: f.Descriptor.Generation,
-		History: f.Descriptor.GetShardLeader().GetHistory(),
+		History: f.Descriptor.GetShardLeader().GetHistory(), Async: f.Descriptor.GetShard().GetAcks() == metapb.ShardAcks_SHARD_ACKS_ASYNC, Notify: func() { s.wake(c) },
 	}
 	member := func(id uint64) (m shard.Member) {
 		for _, m := range order.Members {

@@ -209,6 +209,15 @@ func (s *Shards) wakeGroup(g *Group, ended bool) {
 	}
 }
 
+// notify implements shard.Copy.Notify.
+func (s *Shards) notify(g *Group, id shard.ID) {
+	for _, c := range s.ofGroup(g) {
+		if c.shard == id {
+			s.wake(c)
+		}
+	}
+}
+
 // copy returns the copy of a range, and creates it if necessary.
 func (s *Shards) copy(id base.RangeID, d *metapb.RangeDescriptor) *localCopy {
 	s.mu.Lock()
