@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -18,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/api/transportpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/maintenance"
 	"github.com/cairndb/cairn/node/membership"
@@ -62,6 +64,7 @@ type Node struct {
 
 // member holds the parts that a node runs once it has joined a cluster, in the order of their layers: each uses only those above it in this list.
 type member struct {
+	events      *events.Log
 	transport   *transport.GRPC
 	store       *store.Store
 	router      *router.Router
@@ -216,7 +219,8 @@ func (n *Node) newMember() (*member, error) {
 	if err != nil {
 		return nil, err
 	}
-	if m.shards, err = shards.New(shards.Config{Node: self, Groups: n.cfg.Shards, Logger: log}, m.store, m.router, n.registry); err != nil {
+	m.events = events.Open(events.Config{Path: filepath.Join(n.cfg.StoreDir, "events"), Node: self, Incarnation: n.disk.Incarnation(), UnixMicros: micros, Logger: log})
+	if m.shards, err = shards.New(shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log}, m.store, m.router, n.registry); err != nil {
 		return nil, err
 	}
 	m.ranges = ranges.New(ranges.Config{
@@ -263,7 +267,7 @@ func (n *Node) startMember(m *member) error {
 	for _, view := range m.store.Views() {
 		m.router.Learn(view.Descriptor)
 	}
-	for _, part := range []interface{ Start() }{m.watches, m.leases, m.shards, m.ranges, m.members, m.maintenance, m.placement, m.ops} {
+	for _, part := range []interface{ Start() }{m.events, m.watches, m.leases, m.shards, m.ranges, m.members, m.maintenance, m.placement, m.ops} {
 		part.Start()
 	}
 	m.transport.Serve(n.server.Late()) // not before: a store that is loading would deny its replicas
@@ -316,7 +320,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		defer close(ended)
 		n.running.Wait()
 		if m := n.member.Load(); m != nil { // the parts may have been started just now
-			for _, part := range []interface{ Stop() }{m.placement, m.ranges, m.maintenance, m.members, m.ops, m.watches, m.leases, m.shards, m.store, m.router} {
+			for _, part := range []interface{ Stop() }{m.placement, m.ranges, m.maintenance, m.members, m.ops, m.watches, m.leases, m.shards, m.store, m.router, m.events} {
 				part.Stop()
 			}
 			m.transport.Close()

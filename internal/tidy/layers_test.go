@@ -25,6 +25,7 @@ var layers = []struct {
 	{layer: 3, packages: []string{"linearizability"}, sees: []string{"internal", "api"}},
 	{layer: 4, packages: []string{"node/store"}},
 	{layer: 4, packages: []string{"node/systable"}},
+	{layer: 4, packages: []string{"node/events"}},
 	{layer: 5, packages: []string{"node/router"}},
 	{layer: 6, packages: []string{"node/membership"}},
 	{layer: 6, packages: []string{"node/shards"}},

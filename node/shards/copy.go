@@ -209,7 +209,11 @@ func (s *Shards) take(ctx context.Context, c *localCopy, g *Group, f leadership.
 			return errNoStorage
 		}
 		next.Leader.Endpoint = g.Endpoint
-		return s.propose(ctx, c, f, next.Leader)
+		err := s.propose(ctx, c, f, next.Leader)
+		if err == nil {
+			s.recordLeader(g.Name, c.shard, f.Descriptor.ShardLeader, next.Leader)
+		}
+		return err
 	case leadership.Transfer:
 		s.cfg.Logger.Info("transferring leadership", "range", c.id, "to", next.To, "reason", next.Reason)
 		s.store.Transfer(c.id, next.To)

@@ -19,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/systable"
@@ -56,6 +57,7 @@ func CheckGroups(groups []Group) (errs []error) {
 type Config struct {
 	Node   base.NodeID
 	Groups []Group
+	Events *events.Log // nil: events are discarded
 	Logger *slog.Logger
 }
 
