@@ -76,6 +76,10 @@ type Range struct {
 	Leader     base.NodeID // 0 if unknown
 	Bytes      int64
 	Load       float64 // requests per second that the leader serves
+	// CopyTime is the database's estimate of the time to build another copy of a shard. 0 if there is none.
+	CopyTime time.Duration
+	// Refused lists the nodes whose storage has refused a copy, with their reasons.
+	Refused map[base.NodeID]string
 	// Behind lists the nodes whose replica is down or has not caught up, as reported by the leader.
 	Behind []base.NodeID
 	// Busy is the reason why the range must not change now, such as a merge. Empty if it may.

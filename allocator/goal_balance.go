@@ -3,6 +3,7 @@ package allocator
 import (
 	"cmp"
 	"fmt"
+	"math/bits"
 	"slices"
 )
 
@@ -191,7 +192,7 @@ func (p *pass) pickReplicaToMove(t *destinations, from slot, v *view, visits *in
 		if to == none {
 			continue
 		}
-		o := offer{p.targetLoad.pressure(&s.nodes[to], 0), p.targetLoad.fit(levelReplicas, &s.nodes[from], &s.nodes[to], v.e.bytes)}
+		o := offer{p.targetLoad.pressure(&s.nodes[to], 0), p.targetLoad.fit(levelReplicas, &s.nodes[from], &s.nodes[to], v.e.bytes), bits.Len32(v.e.copySeconds / 60)}
 		if bestTo == none || o.before(best) {
 			best, bestDelta, bestRow, bestTo = o, delta, at, to
 		}
@@ -213,14 +214,14 @@ func (p *pass) pickReplicaToMove(t *destinations, from slot, v *view, visits *in
 }
 
 // offer rates a range as one to give away. The destination's load counts before how well the range fits the node. A range that fits well but cannot go
-// to the least loaded node, usually because it has replicas there, would have to move again.
-type offer struct{ pressure, fit float64 }
+// to the least loaded node, usually because it has replicas there, would have to move again. Shards that take minutes to copy come last.
+type offer struct {
+	pressure, fit float64
+	copyTime      int // logarithm of the minutes, so that similar times are equal
+}
 
 func (a offer) before(b offer) bool {
-	if a.pressure != b.pressure {
-		return a.pressure < b.pressure
-	}
-	return a.fit < b.fit
+	return cmp.Or(cmp.Compare(a.pressure, b.pressure), cmp.Compare(a.copyTime, b.copyTime), cmp.Compare(a.fit, b.fit)) < 0
 }
 
 // movable reports whether the range may move for balance: no other goal concerns it, and it has not moved lately.

@@ -69,7 +69,7 @@ func (v *view) incoming(n slot) bool {
 // promoteLearner proposes to make the learner a voter, or returns nil if it is not wanted or its node is not healthy.
 func (p *pass) promoteLearner(v *view, l slot) *proposal {
 	n := &p.s.nodes[l]
-	if !n.known || n.State != Active || n.Draining || n.Cordoned || n.Slow != "" || v.voters.has(l) {
+	if !n.known || n.State != Active || n.Draining || n.Cordoned || n.Slow != "" || v.voters.has(l) || v.x.refused[n.ID] != "" {
 		return nil
 	}
 	x := &proposal{goal: GoalJoint, leader: none, adds: set{}.with(l)}

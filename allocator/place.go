@@ -70,6 +70,8 @@ func (p *pass) checkNode(q *search, at slot) reason {
 		return reasonSlow
 	case n.full(q.v.e.bytes):
 		return reasonFull
+	case q.v.x.refused[n.ID] != "":
+		return reasonRefused
 	case q.zone != nil && p.all && p.inFailingZone(n.class): // otherwise rankClasses has excluded it
 		return reasonInFailingZone
 	case n.Overloaded != "" && !q.allowOverloaded:
@@ -313,6 +315,8 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 			c.Against = reasonNoBetter.String()
 		case against == reasonNone && q.zone != nil && w.proximity>>p.tierShift() > p.s.costOf(q.v, q.v.voters).proximity>>p.tierShift():
 			c.Against = "shares a zone with another replica, while a zone fails"
+		case against == reasonRefused:
+			c.Against = against.String() + ": " + q.v.x.refused[n.ID]
 		case against != reasonNone:
 			c.Against = against.String()
 		}

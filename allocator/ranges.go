@@ -1,7 +1,10 @@
 package allocator
 
 import (
+	"maps"
+	"math"
 	"slices"
+	"time"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/invariants"
@@ -32,6 +35,7 @@ func (s *Snapshot) Put(r Range) {
 	}
 	e.id, e.keyspace, e.generation = r.ID, r.Keyspace, r.Generation
 	e.bytes, e.load = max(0, r.Bytes), max(0, int64(r.Load*loadUnit))
+	e.copySeconds = uint32(min(max(0, r.CopyTime/time.Second), math.MaxUint32))
 	e.rules = s.ruleOf[r.Keyspace]
 	s.rules[e.rules].ranges++
 	e.leader, e.behind = none, 0
@@ -63,14 +67,14 @@ func (s *Snapshot) newRow() row {
 
 func (s *Snapshot) putExtra(at row, r *Range) {
 	e := &s.entries[at]
-	if r.Busy == "" && r.Wanted == nil && r.WantedLeader == 0 {
+	if r.Busy == "" && r.Wanted == nil && r.WantedLeader == 0 && len(r.Refused) == 0 {
 		if e.flags&hasExtra != 0 {
 			delete(s.extra, at)
 			e.flags &^= hasExtra
 		}
 		return
 	}
-	x := extra{busy: r.Busy, hasRequest: r.Wanted != nil, requestedLeader: none}
+	x := extra{busy: r.Busy, refused: maps.Clone(r.Refused), hasRequest: r.Wanted != nil, requestedLeader: none}
 	for _, id := range r.Wanted {
 		x.requested = append(x.requested, s.slotOf(id))
 	}
@@ -159,7 +163,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 	}
 	e := &s.entries[at]
 	r := Range{ID: e.id, Keyspace: e.keyspace, Generation: e.generation, Bytes: e.bytes, Load: float64(e.load) / loadUnit}
-	r.Leader = s.idOf(e.leader)
+	r.Leader, r.CopyTime = s.idOf(e.leader), time.Duration(e.copySeconds)*time.Second
 	for i := range e.n {
 		r.Replicas = append(r.Replicas, Replica{Node: s.nodes[e.replicas[i].node].ID, Role: e.replicas[i].role})
 		if e.behind&(1<<i) != 0 {
@@ -168,7 +172,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 	}
 	if e.flags&hasExtra != 0 {
 		x := s.extra[at]
-		r.Busy, r.WantedLeader = x.busy, s.idOf(x.requestedLeader)
+		r.Busy, r.Refused, r.WantedLeader = x.busy, maps.Clone(x.refused), s.idOf(x.requestedLeader)
 		if x.hasRequest {
 			r.Wanted = s.ids(x.requested)
 		}

@@ -33,6 +33,7 @@ const (
 	reasonDraining
 	reasonSlow
 	reasonFull
+	reasonRefused
 	reasonNodeBusy
 	reasonNodeOverloaded
 	reasonInFailingZone
@@ -74,6 +75,7 @@ func (w reason) String() string {
 		reasonDraining:             "is draining",
 		reasonSlow:                 "is slow",
 		reasonFull:                 "has too little disk space",
+		reasonRefused:              "refused the copy",
 		reasonNodeBusy:             "takes part in as many moves as the policy allows",
 		reasonNodeOverloaded:       "is overloaded",
 		reasonInFailingZone:        "is in a failing zone",

@@ -113,6 +113,7 @@ type entry struct {
 	leader       slot
 	pendingAt    int32
 	balanced     uint32 // the number of its last move for balance; 0 if it was never moved
+	copySeconds  uint32
 	behind       uint16 // a bit per replica
 	arrivedRound uint16 // the balance round in which a replica last arrived; 0 if none did
 	n            uint8
@@ -126,6 +127,7 @@ type entry struct {
 // extra holds fields that few ranges have.
 type extra struct {
 	busy            string
+	refused         map[base.NodeID]string
 	requested       []slot
 	hasRequest      bool
 	requestedLeader slot

@@ -206,8 +206,13 @@ func (n *Node) newMember() (*member, error) {
 		return nil, err
 	}
 	m.router = router.New(router.Config{Node: self, CreatedMicros: id.ClusterCreatedUnixMicros, UnixMicros: micros, Logger: log}, m.store, m.transport, n.registry)
+	m.events = events.Open(events.Config{Path: filepath.Join(n.cfg.StoreDir, "events"), Node: self, Incarnation: n.disk.Incarnation(), UnixMicros: micros, Logger: log})
+	if m.shards, err = shards.New(shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log}, m.store, m.router, n.registry); err != nil {
+		return nil, err
+	}
 	m.members, err = membership.New(membership.Config{
-		Address: n.cfg.Advertise, Version: n.cfg.Version, StoreDir: n.cfg.StoreDir, UnixMicros: micros, OnServing: n.setServing, OnFinal: n.fail, Logger: log,
+		Address: n.cfg.Advertise, Version: n.cfg.Version, StoreDir: n.cfg.StoreDir, UnixMicros: micros, OnServing: n.setServing, OnFinal: n.fail,
+		Database: m.shards, Logger: log,
 	}, n.joiner, n.registry, n.disk, m.store, m.router, m.transport)
 	if err != nil {
 		return nil, err
@@ -219,14 +224,10 @@ func (n *Node) newMember() (*member, error) {
 	if err != nil {
 		return nil, err
 	}
-	m.events = events.Open(events.Config{Path: filepath.Join(n.cfg.StoreDir, "events"), Node: self, Incarnation: n.disk.Incarnation(), UnixMicros: micros, Logger: log})
-	if m.shards, err = shards.New(shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log}, m.store, m.router, n.registry); err != nil {
-		return nil, err
-	}
 	m.ranges = ranges.New(ranges.Config{
 		Node: self, UnixMicros: micros, SplitBytes: n.cfg.SplitBytes, SplitQPS: n.cfg.SplitQPS, Logger: log,
 	}, m.store, m.router, m.transport, n.registry, m.shards)
-	m.placement = placement.New(placement.Config{Node: self, UnixMicros: micros, Logger: log}, m.store, m.router, m.members)
+	m.placement = placement.New(placement.Config{Node: self, UnixMicros: micros, Logger: log}, m.store, m.router, m.members, m.shards)
 	m.ops = ops.New(ops.Config{Node: self, Cluster: ops.NewCluster(m.router, nodeStatus{m.members, m, self}), Store: opsStore{m.store, m.shards}, UnixMicros: micros, Logger: log})
 	m.maintenance, err = maintenance.New(maintenance.Config{
 		Identity: id, Engine: n.disk.Engine, Quota: n.cfg.QuotaBytes, Retention: n.cfg.Retention, OwnHistory: n.cfg.OwnHistory, Version: n.cfg.Version,
@@ -249,7 +250,7 @@ func (n *Node) startMember(m *member) error {
 		Events:   m.watches, Gossip: m.members, Hibernated: m.router,
 	})
 	n.registry.OnChange(m.placement.OnNodesChanged)
-	n.registry.OnChange(m.shards.OnNodesChanged)
+	m.shards.Observe(m.ranges)
 	nodepb.RegisterMembershipServer(m.transport, m.members)
 	nodepb.RegisterRangesServer(m.transport, m.ranges)
 	nodepb.RegisterSchedulerServer(m.transport, m.placement)

@@ -94,7 +94,7 @@ func (s nodeStore) LocalReplicas(ctx context.Context, only base.RangeID) ([]*clu
 		if !r.Leader || !base.KeyspaceID(r.Descriptor_.GetKeyspaceId()).Managed() {
 			continue
 		}
-		lagging, err := s.m.shards.Lagging(ctx, r.Descriptor_, base.ReplicaID(r.ReplicaId))
+		lagging, err := s.m.shards.Lagging(ctx, r.Descriptor_)
 		for _, p := range r.Progress {
 			p.Copying = p.ReplicaId != r.ReplicaId && (err != nil || slices.Contains(lagging, base.ReplicaID(p.ReplicaId)))
 		}

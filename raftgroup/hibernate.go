@@ -20,6 +20,9 @@ import (
 // A leader wakes in its old term. Raft cannot start as a leader, so the group repeats the election that it has already
 // won: it campaigns in the same term, for which its vote for itself is durable, and receives the same votes. Like any
 // new leader, it then appends an empty entry. So each wake of a leader costs one write.
+//
+// The leader of a shard keeps its lease while it hibernates, because the database serves under it. That is safe: the
+// promises behind the lease last, and everything that ends a lease early wakes the leader first.
 
 // hibernatedReplica is the in-memory state of a hibernated replica.
 type hibernatedReplica struct {
@@ -27,6 +30,7 @@ type hibernatedReplica struct {
 	term            uint64
 	lead            base.ReplicaID
 	leading         bool
+	leaseVisible    bool // readers still have the leader's lease
 	noPriorPromises bool
 	fortification   fortification
 	fortifications  []replicaFortification // of a leader
@@ -99,7 +103,9 @@ func (l *Loop) hibernate(g *group) {
 		}
 	}
 	r.nodes = slices.Clip(r.nodes)
-	l.revokeLeaseView(g)
+	if r.leaseVisible = g.lease.visible && base.KeyspaceID(g.log.desc.KeyspaceId).Managed(); !r.leaseVisible {
+		l.revokeLeaseView(g)
+	}
 	l.endCandidacy(g)
 	l.timers.set(g, base.Never)
 	g.hibernateAt = base.Never
@@ -171,7 +177,7 @@ func (l *Loop) resumeLeading(g *group, r *hibernatedReplica) {
 			g.lease.asked[id] = base.NodeID(rep.NodeId) // any of them was asked before this leader hibernated
 		}
 	}
-	g.lease.everValid = true
+	g.lease.everValid, g.lease.visible = true, r.leaseVisible
 }
 
 // discardReadies discards the output of a group while it is recreated, because all of it was sent or written before

@@ -15,7 +15,8 @@
 //
 // In a group that was created with --election database, Cairn places the members and publishes the leader that the database reports in Status.Leader. It never
 // calls Fence or Lead. It calls Follow on every member whenever the shard changes: at Epoch 0 the members form a new shard, and later they join the existing
-// one. It calls Confirm on the leader to change the database's configuration, and Yield to transfer the leadership.
+// one. It calls Confirm on the leader to change the database's configuration, and Yield to transfer the leadership. Drop may reach a removed member
+// before Confirm reaches the leader, and must fail for as long as the other members have no quorum without it.
 package shard
 
 import (
@@ -125,7 +126,8 @@ type Status struct {
 	Bytes int64
 	// Requests counts the requests that the copy has served without a call of Copy.Leads, since any fixed time. Optional.
 	Requests uint64
-	// CopyTime estimates how long it takes to build another copy. Optional: by default Cairn derives it from Bytes and the rate limit of copying.
+	// CopyTime estimates how long it takes to build another copy. Optional. Cairn balances with the shards that are quick to copy, and waits
+	// longer for the others.
 	CopyTime time.Duration
 	// Followers is set on the leader: what each other member still lacks.
 	Followers []Follower

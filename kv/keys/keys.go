@@ -134,8 +134,13 @@ func DecodeRaftReplicaID(k []byte) (base.RangeID, bool) {
 	return base.RangeID(binary.BigEndian.Uint64(k[2:])), true
 }
 
-// RaftShardCopy is the key of the id of the last replica that had a copy of its shard's data here.
+// RaftShardCopy is the key of the range's metapb.ShardCopy.
 func RaftShardCopy(r base.RangeID) []byte { return raftKey(raftShardCopy, r, 0) }
+
+// RaftShardCopySpan contains the metapb.ShardCopy of all ranges.
+func RaftShardCopySpan() Span {
+	return Span{[]byte{prefixRaft, raftShardCopy}, []byte{prefixRaft, raftShardCopy + 1}}
+}
 
 // RaftTombstone is the key of the lowest id that a replica of the range may have in this store.
 func RaftTombstone(r base.RangeID) []byte { return raftKey(raftTombstone, r, 0) }

@@ -227,7 +227,7 @@ func (p *pass) command(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine bool
 	}
 	if base.KeyspaceID(p.desc.KeyspaceId).Managed() {
 		switch cmd.Body.(type) {
-		case *kvpb.Command_SetShardLeader, *kvpb.Command_ChangeReplicas, nil:
+		case *kvpb.Command_SetShardLeader, *kvpb.Command_ChangeShard, *kvpb.Command_ChangeReplicas, nil:
 		default:
 			return refused(errManaged)
 		}
@@ -269,6 +269,8 @@ func (p *pass) command(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine bool
 		return p.unpublish(body.UnpublishDescriptor, cmd)
 	case *kvpb.Command_SetShardLeader:
 		return p.setShardLeader(body.SetShardLeader)
+	case *kvpb.Command_ChangeShard:
+		return p.changeShard(body.ChangeShard)
 	}
 	return cmdResult{}, errUnknown
 }

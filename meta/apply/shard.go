@@ -3,6 +3,8 @@ package apply
 import (
 	"fmt"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
@@ -22,4 +24,21 @@ func (p *pass) setShardLeader(c *kvpb.SetShardLeader) (cmdResult, error) {
 	}
 	p.desc = desc.WithShardLeader(p.desc, next)
 	return cmdResult{response: &kvpb.SetShardLeaderResponse{Descriptor_: p.desc}}, nil
+}
+
+func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
+	if p.desc.Shard == nil {
+		return refused(fmt.Errorf("%s does not stand for a shard", p.id))
+	}
+	next := proto.CloneOf(p.desc.Shard)
+	if c.Paused != nil {
+		next.Paused = *c.Paused
+	}
+	if c.AcceptLoss != nil {
+		next.AcceptLoss = *c.AcceptLoss
+	}
+	if !proto.Equal(next, p.desc.Shard) {
+		p.desc = desc.WithShardSettings(p.desc, next)
+	}
+	return cmdResult{response: &kvpb.ChangeShardResponse{Descriptor_: p.desc}}, nil
 }

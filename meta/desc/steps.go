@@ -116,13 +116,6 @@ func Split(d *metapb.RangeDescriptor, key []byte, id base.RangeID) (left, right 
 	return left, right, nil
 }
 
-// WithShardLeader returns the descriptor with another leader of its shard.
-func WithShardLeader(d *metapb.RangeDescriptor, l *metapb.ShardLeader) *metapb.RangeDescriptor {
-	next := successor(d)
-	next.ShardLeader = l
-	return next
-}
-
 func remove(d *metapb.RangeDescriptor, id base.ReplicaID, role metapb.ReplicaRole) (*metapb.RangeDescriptor, error) {
 	if err := requireRole(d, id, role); err != nil {
 		return nil, err

@@ -52,6 +52,18 @@ type Held struct {
 	Heard    Position // latest position of its leader that the copy knows
 }
 
+// Check returns an error if no copy can hold h, given the descriptor of the range's leader. The answer of such a storage must not count.
+func (h Held) Check(d *metapb.RangeDescriptor) error {
+	switch last := d.GetShardLeader(); {
+	case last.GetEpoch()>>termBits < d.GetRecovery(): // the recovered replica may have missed epochs
+	case h.Position.Epoch > last.GetEpoch():
+		return fmt.Errorf("the copy reports a record of epoch %d, but the shard's latest epoch is %d", h.Position.Epoch, last.GetEpoch())
+	case last.GetClosed() && h.Position.Compare(PositionOf(last.Position)) > 0:
+		return fmt.Errorf("the copy reports offset %d, but epoch %d ended at %d", h.Position.Offset, last.Epoch, last.Position.GetOffset())
+	}
+	return nil
+}
+
 // Facts are what a Copy decides on.
 type Facts struct {
 	Descriptor *metapb.RangeDescriptor // as the local replica has applied it
@@ -59,6 +71,8 @@ type Facts struct {
 	Term       uint64                  // its Raft term
 	Leads      bool                    // it leads in Term, and has applied an entry of it
 	Successor  base.ReplicaID          // the replica that should take over; 0: none
+	Down       []base.ReplicaID        // replicas whose node does not support this one
+	Elected    Elected                 // only if the database elects its leaders
 }
 
 // Action is what a Step asks for.
@@ -90,12 +104,14 @@ type Step struct {
 type Copy struct {
 	epoch     uint64 // the state below, except for following, belongs to this epoch; 0: the replica does not lead
 	held      map[base.ReplicaID]Held
+	ownFailed bool // the local copy could not answer Fence
 	leading   bool
 	confirmed uint64 // generation
 	yielded   *Position
 	transfers int    // since the epoch was closed, or its storage restarted
-	told      bool   // to lead at epoch
+	told      bool   // the copy was chosen to lead at epoch
 	following uint64 // epoch that the copy follows
+	member    uint64 // generation that the copy knows, if the database elects its leaders
 	ended     uint64 // latest epoch at which the copy was told to lead before its storage restarted
 }
 
@@ -106,12 +122,16 @@ func (c *Copy) Next(f Facts) Step {
 		epoch = Epoch(f.Descriptor, f.Term)
 	}
 	if c.epoch != epoch {
-		*c = Copy{epoch: epoch, following: c.following, ended: c.ended, held: map[base.ReplicaID]Held{}}
+		*c = Copy{epoch: epoch, following: c.following, member: c.member, ended: c.ended, held: map[base.ReplicaID]Held{}}
 	}
 	last := f.Descriptor.GetShardLeader()
 	switch {
+	case DatabaseElects(f.Descriptor):
+		return c.mirror(f, last)
 	case !f.Leads:
 		return c.follow(f, last)
+	case last.GetEpoch() < epoch && pinned(f.Descriptor) != 0 && pinned(f.Descriptor) != f.Replica:
+		return c.transfer(f, pinned(f.Descriptor), desc.ShardPaused)
 	case last.GetEpoch() < epoch:
 		return c.takeOver(f, last)
 	case last.Closed:
@@ -122,10 +142,10 @@ func (c *Copy) Next(f Facts) Step {
 		c.told = true
 		return Step{Action: Lead, Epoch: epoch}
 	case c.yielded != nil:
-		return c.propose(f, &metapb.ShardLeader{Position: c.yielded.toProto(), History: last.History, Closed: true})
+		return c.propose(f, &metapb.ShardLeader{Position: c.yielded.Proto(), History: last.History, Closed: true})
 	case c.confirmed < f.Descriptor.Generation:
 		return Step{Action: Confirm, Epoch: epoch}
-	case f.Successor != 0 && f.Successor != f.Replica && desc.Replica(f.Descriptor, f.Successor) != nil:
+	case f.Successor != 0 && f.Successor != f.Replica && pinned(f.Descriptor) == 0 && desc.Replica(f.Descriptor, f.Successor) != nil:
 		return Step{Action: Yield, Epoch: epoch, To: f.Successor}
 	}
 	return Step{}
@@ -143,7 +163,7 @@ func (c *Copy) follow(f Facts, last *metapb.ShardLeader) Step {
 func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	own, answered := c.held[f.Replica]
 	if last.GetClosed() { // a planned hand-over
-		if !answered {
+		if !answered && !c.ownFailed {
 			return Step{Action: Fence, Epoch: c.epoch, Replicas: []base.ReplicaID{f.Replica}}
 		}
 		if own.Whole && own.Position == PositionOf(last.Position) {
@@ -154,6 +174,8 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	switch {
 	case best == f.Replica:
 		return c.open(f, own)
+	case best != 0 && pinned(f.Descriptor) != 0:
+		wait = desc.ShardPaused
 	case best != 0:
 		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy holds more"}
 	}
@@ -217,7 +239,7 @@ func votes(r *metapb.Replica) bool {
 
 // open proposes the local copy as the leader.
 func (c *Copy) open(f Facts, own Held) Step {
-	l := &metapb.ShardLeader{Position: own.Position.toProto(), History: f.Descriptor.GetShardLeader().GetHistory()}
+	l := &metapb.ShardLeader{Position: own.Position.Proto(), History: f.Descriptor.GetShardLeader().GetHistory()}
 	heard := own.Position
 	for _, h := range c.held {
 		l.History = max(l.History, h.History)
@@ -226,7 +248,8 @@ func (c *Copy) open(f Facts, own Held) Step {
 		}
 	}
 	l.History++
-	l.Heard = heard.toProto()
+	c.told = true // a storage that restarts from now on may no longer hold what it answered
+	l.Heard = heard.Proto()
 	return c.propose(f, l)
 }
 
@@ -240,7 +263,7 @@ func (c *Copy) propose(f Facts, l *metapb.ShardLeader) Step {
 func (c *Copy) handOver(f Facts, reason string) Step {
 	var voters []base.ReplicaID
 	for _, r := range f.Descriptor.Replicas {
-		if inNew, _ := desc.Votes(r.Role); inNew && base.ReplicaID(r.ReplicaId) != f.Replica {
+		if inNew, _ := desc.Votes(r.Role); inNew && base.ReplicaID(r.ReplicaId) != f.Replica && !slices.Contains(f.Down, base.ReplicaID(r.ReplicaId)) {
 			voters = append(voters, base.ReplicaID(r.ReplicaId))
 		}
 	}
@@ -249,6 +272,22 @@ func (c *Copy) handOver(f Facts, reason string) Step {
 	}
 	at := max(0, slices.Index(voters, f.Successor)) + c.transfers
 	return Step{Action: Transfer, Epoch: c.epoch, To: voters[at%len(voters)], Reason: reason}
+}
+
+// pinned returns the only replica that may lead a paused shard, or 0 if any may.
+func pinned(d *metapb.RangeDescriptor) base.ReplicaID {
+	if !d.GetShard().GetPaused() || d.ShardLeader.GetClosed() {
+		return 0
+	}
+	return base.ReplicaID(d.ShardLeader.GetReplicaId())
+}
+
+// transfer transfers the leadership of the range to a replica, or waits until its node is up.
+func (c *Copy) transfer(f Facts, to base.ReplicaID, reason string) Step {
+	if slices.Contains(f.Down, to) {
+		return Step{Reason: "the node of the shard's leader is down, and " + reason}
+	}
+	return Step{Action: Transfer, Epoch: c.epoch, To: to, Reason: reason}
 }
 
 // OnTransfer records that leadership was transferred, without success so far.
@@ -262,6 +301,13 @@ func (c *Copy) OnTransfer(epoch uint64) {
 func (c *Copy) OnHeld(epoch uint64, id base.ReplicaID, h Held) {
 	if epoch == c.epoch {
 		c.held[id] = h
+	}
+}
+
+// OnOwnFenceFailed records that the local copy could not answer Fence. After a planned hand-over the others are asked only then.
+func (c *Copy) OnOwnFenceFailed(epoch uint64) {
+	if epoch == c.epoch {
+		c.ownFailed = true
 	}
 }
 
@@ -307,11 +353,38 @@ func (c *Copy) Serves(f Facts) bool {
 }
 
 // Confirmed reports whether the members of the present generation acknowledge writes, so that the next change of members is safe.
-func (c *Copy) Confirmed(f Facts) bool { return c.Serves(f) && c.confirmed >= f.Descriptor.Generation }
+func (c *Copy) Confirmed(f Facts) bool {
+	return (c.Serves(f) || c.elected(f)) && c.confirmed >= f.Descriptor.Generation
+}
+
+// PossibleLoss describes the acknowledged writes that a new leader may lack, or returns "" if it has all. before is the descriptor with its predecessor.
+func PossibleLoss(before *metapb.RangeDescriptor, l *metapb.ShardLeader) string {
+	last, has, heard := before.ShardLeader, PositionOf(l.Position), PositionOf(l.Heard)
+	var cause string
+	switch {
+	case last == nil || DatabaseElects(before):
+		return ""
+	case last.Epoch>>termBits < before.Recovery:
+		cause = "the range was recovered without a quorum"
+	case last.Closed && has == PositionOf(last.Position):
+		return ""
+	case before.Shard.GetAcceptLoss():
+		cause = "an operator accepted the loss of copies"
+	case before.Shard.GetAcks() == metapb.ShardAcks_SHARD_ACKS_ASYNC:
+		cause = "failover with asynchronous replication"
+	default:
+		return ""
+	}
+	if heard.Compare(has) > 0 {
+		return fmt.Sprintf("%s: the new leader is at offset %d, and its predecessor had reached at least %d", cause, has.Offset, heard.Offset)
+	}
+	return fmt.Sprintf("%s: the new leader is at offset %d, and the position of its predecessor is unknown", cause, has.Offset)
+}
 
 // PositionOf decodes a position.
 func PositionOf(p *metapb.ShardPosition) Position { return Position{p.GetEpoch(), p.GetOffset()} }
 
-func (p Position) toProto() *metapb.ShardPosition {
+// Proto encodes a position.
+func (p Position) Proto() *metapb.ShardPosition {
 	return &metapb.ShardPosition{Epoch: p.Epoch, Offset: p.Offset}
 }

@@ -22,11 +22,12 @@ import (
 type rangeInfo struct {
 	desc *metapb.RangeDescriptor
 	// The last report of its leader. leader is 0 if unknown.
-	leader base.NodeID
-	bytes  int64
-	load   float64
-	behind []base.NodeID
-	busy   string
+	leader   base.NodeID
+	bytes    int64
+	load     float64
+	behind   []base.NodeID
+	busy     string
+	copyTime time.Duration
 
 	reportedLoad     float64      // requests per second in the last report
 	reporter         base.NodeID  // the node that reported it
@@ -57,6 +58,12 @@ type node struct {
 type pause struct {
 	until base.Instant
 	why   string
+}
+
+// refusals are the nodes whose storage has refused a copy of a shard.
+type refusals struct {
+	until   base.Instant // when the nodes may be chosen again
+	reasons map[base.NodeID]string
 }
 
 // silentReports is the number of unanswered requests after which a node's last report no longer counts.
@@ -101,6 +108,7 @@ func (s *Scheduler) Forget(id base.RangeID) {
 	}
 	delete(s.ranges, id)
 	delete(s.pauses, id)
+	delete(s.refusals, id)
 	s.snap.Delete(id)
 }
 
@@ -115,7 +123,8 @@ func (s *Scheduler) put(id base.RangeID) {
 	}
 	out := allocator.Range{
 		ID: id, Keyspace: base.KeyspaceID(r.desc.KeyspaceId), Generation: base.Generation(r.desc.Generation),
-		Leader: r.leader, Bytes: r.bytes, Load: r.load, Behind: r.behind, Busy: s.busy(id, r),
+		Leader: r.leader, Bytes: r.bytes, Load: r.load, Behind: r.behind, Busy: s.busy(id, r), CopyTime: r.copyTime,
+		Refused: s.refusals[id].reasons,
 	}
 	for _, rep := range r.desc.Replicas {
 		out.Replicas = append(out.Replicas, allocator.Replica{Node: base.NodeID(rep.NodeId), Role: role(rep.Role)})
@@ -131,6 +140,8 @@ func (s *Scheduler) busy(id base.RangeID, r *rangeInfo) string {
 	switch p, paused := s.pauses[id]; {
 	case desc.IsFrozen(r.desc) || r.desc.Absorbing != 0:
 		return "a merge is in progress"
+	case r.desc.Shard.GetPaused():
+		return desc.ShardPaused
 	case paused:
 		return p.why
 	}
@@ -339,6 +350,7 @@ func (s *Scheduler) updateRange(by base.NodeID, m *rangepb.RangeReport) {
 		return // not listed here, or a former leader
 	}
 	r.bytes, r.reportedLoad, r.behind, r.busy = int64(m.Bytes), m.RequestsPerSecond, ids(m.Behind), m.Busy
+	r.copyTime = time.Duration(m.CopyMicros) * time.Microsecond
 	if m.Descriptor_.Generation > r.desc.Generation && len(m.Descriptor_.Replicas) > 0 { // reports usually carry only the generation
 		r.desc = proto.CloneOf(m.Descriptor_)
 	}

@@ -65,7 +65,7 @@ func (s *Scheduler) open(dec allocator.Decision) *entry {
 	e := &entry{id: dec.Range, keyspace: base.KeyspaceID(r.desc.KeyspaceId), seq: s.seq, decision: dec, since: s.now, moved: s.now, seen: r.desc.Generation,
 		reservations: make(map[base.NodeID]*request)}
 	for _, n := range dec.Adds {
-		if desc.ReplicaOn(r.desc, n) == nil {
+		if desc.ReplicaOn(r.desc, n) == nil || r.desc.Shard != nil { // the learner of a shard may still be copying, and may refuse
 			e.reservations[n] = &request{}
 		}
 	}
@@ -214,11 +214,11 @@ func (s *Scheduler) infeasible(e *entry, r *rangeInfo) string {
 	if n := s.nodes[e.decision.Leader]; e.decision.Leader != 0 && (n == nil || n.view.State != allocator.Active || n.view.Draining) {
 		return fmt.Sprintf("%s must not lead any more", e.decision.Leader)
 	}
-	switch {
+	switch patience := DecidePatience + 2*r.copyTime; {
 	case e.assignment.last == 0 && s.now.Sub(e.since) >= reservePatience:
 		return s.unreserved(e, r)
-	case s.now.Sub(e.moved) >= DecidePatience:
-		return fmt.Sprintf("no progress for %s: %s", DecidePatience, s.waits(e))
+	case s.now.Sub(e.moved) >= patience:
+		return fmt.Sprintf("no progress for %s: %s", patience, s.waits(e))
 	}
 	return ""
 }
@@ -243,6 +243,9 @@ func (s *Scheduler) unfit(id base.NodeID, fresh bool) string {
 func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
 	if op := s.relocations[e.id]; e.decision.Goal == allocator.GoalRequested && (op == nil || op.OpId != e.op) {
 		return "the operation ended"
+	}
+	if r.desc.Shard.GetPaused() {
+		return desc.ShardPaused
 	}
 	if len(e.decision.Removes) == 0 || desc.Joint(r.desc) {
 		return ""
@@ -341,6 +344,8 @@ func (s *Scheduler) OnReserved(id base.RangeID, n base.NodeID, seq uint64, m *ra
 	switch {
 	case err != nil:
 		a.refused, a.next = fmt.Sprintf("does not answer: %v", err), now.Add(DecideRetry)
+	case m.GetFinal():
+		s.onRefused(e, n, m.Refused)
 	case m.GetGranted():
 		if first != 0 {
 			a.holds = first.Add(ReserveTimeout)
@@ -349,6 +354,17 @@ func (s *Scheduler) OnReserved(id base.RangeID, n base.NodeID, seq uint64, m *ra
 	default:
 		a.holds, a.refused = 0, m.GetRefused()
 		a.next = now.Add(max(time.Duration(m.GetRetryAfterMicros())*time.Microsecond, DecideRetry))
+	}
+}
+
+// onRefused abandons a decision because a node's storage refuses the copy, and excludes that node for a while.
+func (s *Scheduler) onRefused(e *entry, n base.NodeID, reason string) {
+	reasons := map[base.NodeID]string{n: reason}
+	maps.Copy(reasons, s.refusals[e.id].reasons)
+	s.refusals[e.id] = refusals{s.now.Add(refusalLasts), reasons}
+	s.put(e.id)
+	if e.abandoned == nil {
+		s.abandon(e, fmt.Sprintf("%s refused the copy: %s", n, reason), 0)
 	}
 }
 

@@ -34,6 +34,8 @@ const (
 	DecidePatience = 2 * time.Minute
 	// decidePause is how long a range is left alone after a failed decision, because the reason may persist for a while.
 	decidePause = 10 * time.Second
+	// refusalLasts is how long a node gets no copy of a shard that its storage has refused: time for an operator to read the reason.
+	refusalLasts = 2 * time.Minute
 	// A node takes part in no further move while its writes take more than overloadedPutPermille of the normal time, which is the most that moves may
 	// cost. Writes faster than overloadedPutLeast never count as slow. overloadedSync is the duration of a sync that blocks all later writes noticeably.
 	overloadedPutPermille = 2000

@@ -124,5 +124,5 @@ func (s busyThreshold) of(load *metapb.NodeLoad) string {
 	case sync > overloadedSync:
 		return fmt.Sprintf("disk syncs take %s", sync)
 	}
-	return ""
+	return load.GetCopyingPaused()
 }

@@ -105,7 +105,8 @@ type Scheduler struct {
 	ranges       map[base.RangeID]*rangeInfo
 	ledger       map[base.RangeID]*entry
 	pauses       map[base.RangeID]pause // ranges to leave alone for a while
-	pendingLoads []pendingLoad          // ordered by time
+	refusals     map[base.RangeID]refusals
+	pendingLoads []pendingLoad // ordered by time
 
 	policies       []*metapb.PolicyRecord
 	policy         allocator.Policy
@@ -134,7 +135,7 @@ func New(cfg Config) *Scheduler {
 	s := &Scheduler{
 		cfg: cfg, rand: base.NewRand(cfg.Seed), snap: allocator.NewSnapshot(), seq: cfg.Life << seqBits,
 		nodes: make(map[base.NodeID]*node), ranges: make(map[base.RangeID]*rangeInfo), ledger: make(map[base.RangeID]*entry),
-		pauses: make(map[base.RangeID]pause), relocations: make(map[base.RangeID]*metapb.Operation), stopping: make(map[base.NodeID]uint64),
+		refusals: make(map[base.RangeID]refusals), pauses: make(map[base.RangeID]pause), relocations: make(map[base.RangeID]*metapb.Operation), stopping: make(map[base.NodeID]uint64),
 		blocked: make(map[allocator.Goal]blockedGoal),
 	}
 	s.SetPolicies(nil)

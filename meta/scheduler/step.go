@@ -27,6 +27,12 @@ func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 			s.put(id)
 		}
 	}
+	for _, id := range slices.Sorted(maps.Keys(s.refusals)) {
+		if now >= s.refusals[id].until {
+			delete(s.refusals, id)
+			s.put(id)
+		}
+	}
 	for _, id := range slices.Sorted(maps.Keys(s.ledger)) {
 		s.advance(s.ledger[id])
 	}

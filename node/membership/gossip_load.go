@@ -17,7 +17,7 @@ func loadDiffers(a, b *metapb.NodeLoad) bool {
 	}
 	const mib, millisecond = 1 << 20, 1000
 	return a.GetReplicas() != b.GetReplicas() || a.GetLeaders() != b.GetLeaders() || a.GetDiskBytes() != b.GetDiskBytes() ||
-		a.GetSnapshotsSending() != b.GetSnapshotsSending() || a.GetSnapshotsReceiving() != b.GetSnapshotsReceiving() ||
+		a.GetSnapshotsSending() != b.GetSnapshotsSending() || a.GetSnapshotsReceiving() != b.GetSnapshotsReceiving() || a.GetCopyingPaused() != b.GetCopyingPaused() ||
 		apart(float64(a.GetBytes()), float64(b.GetBytes()), mib) ||
 		apart(float64(a.GetDiskUsed()), float64(b.GetDiskUsed()), 64*mib) ||
 		apart(a.GetRequestsPerSecond(), b.GetRequestsPerSecond(), 10) ||

@@ -35,7 +35,13 @@ type Config struct {
 	// OnServing is called when the node starts or stops serving clients, OnFinal when it never will again. Neither may block.
 	OnServing func(bool)
 	OnFinal   func(error)
+	Database  Database
 	Logger    *slog.Logger
+}
+
+// Database adds the load of the database's shards to that of the node. shards.Shards implements it.
+type Database interface {
+	AddLoad(*metapb.NodeLoad)
 }
 
 // Members knows which nodes belong to the cluster, where they are, and which are healthy. It also keeps this node a member: it announces the node, sends its
@@ -291,6 +297,7 @@ func (m *Members) PeerReports() (out []*metapb.PeerReport) {
 // MeasureLoad implements Host.
 func (m *Members) MeasureLoad(late time.Duration) *metapb.NodeLoad {
 	l := m.gauges.Load(late)
+	m.cfg.Database.AddLoad(l)
 	m.gossip.SetLoad(l)
 	return l
 }

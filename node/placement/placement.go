@@ -38,6 +38,14 @@ type Members interface {
 	MayServe() error
 }
 
+// Shards is the database's storage on this node. shards.Shards implements it.
+type Shards interface {
+	// Refusal returns the reason why the storage refuses the copy of a range, or "".
+	Refusal(base.RangeID) string
+	// SetPolicy sets the limits of copying. nil selects the defaults.
+	SetPolicy(*metapb.ClusterPolicy)
+}
+
 // Placement runs the schedulers of this node, and accepts or rejects replicas for it. It is safe for concurrent use. The methods that report changes do not
 // block.
 type Placement struct {
@@ -46,6 +54,7 @@ type Placement struct {
 	store   *store.Store
 	router  *router.Router
 	members Members
+	shards  Shards
 	admit   *admission
 	events  [scheduler.Freed + 1]atomic.Uint64 // by event kind
 
@@ -64,13 +73,13 @@ type Placement struct {
 }
 
 // New returns a Placement. Start runs it.
-func New(cfg Config, s *store.Store, rt *router.Router, m Members) *Placement {
+func New(cfg Config, s *store.Store, rt *router.Router, m Members, sh Shards) *Placement {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &Placement{
-		cfg: cfg, store: s, router: rt, members: m, wake: make(chan struct{}, 1), sys: make(chan struct{}, 1), ctx: ctx, cancel: cancel, stored: &stored{},
+		cfg: cfg, store: s, router: rt, members: m, shards: sh, wake: make(chan struct{}, 1), sys: make(chan struct{}, 1), ctx: ctx, cancel: cancel, stored: &stored{},
 		changed: make(map[base.RangeID]struct{}), runners: make(map[base.RangeID]*runner), hadScheduler: make(map[base.RangeID]struct{}),
 	}
 	p.admit = newAdmission(p.room, s.Now)
@@ -91,6 +100,9 @@ func (p *Placement) Stop() {
 
 // Reserve implements nodepb.SchedulerServer: it accepts or rejects a replica for this node.
 func (p *Placement) Reserve(_ context.Context, req *rangepb.ReserveRequest) (*rangepb.ReserveResponse, error) {
+	if reason := p.shards.Refusal(base.RangeID(req.RangeId)); reason != "" && !req.Release {
+		return &rangepb.ReserveResponse{Refused: reason, Final: true}, nil
+	}
 	return p.admit.reserve(req), nil
 }
 

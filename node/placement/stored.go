@@ -63,7 +63,9 @@ func (p *Placement) readSys() error {
 	p.stored = now
 	p.mu.Unlock()
 	if !samePolicies {
-		p.store.LimitSnapshots(snapshotRate(policies))
+		cluster := clusterPolicy(policies)
+		p.store.LimitSnapshots(cluster.GetSnapshotBytesPerSecond())
+		p.shards.SetPolicy(cluster)
 	}
 	if !samePolicies || !sameRecords(before.operations, operations) {
 		for _, r := range p.allRunners() {
@@ -77,12 +79,12 @@ func sameRecords[M proto.Message](a, b []M) bool {
 	return slices.EqualFunc(a, b, func(x, y M) bool { return proto.Equal(x, y) })
 }
 
-// snapshotRate returns the cluster policy's limit for the snapshots that a node sends, or 0 for the default.
-func snapshotRate(policies []*metapb.PolicyRecord) uint64 {
+// clusterPolicy returns the stored policy of the cluster, or nil.
+func clusterPolicy(policies []*metapb.PolicyRecord) *metapb.ClusterPolicy {
 	for _, r := range policies {
 		if r.KeyspaceId == 0 {
-			return r.GetCluster().GetSnapshotBytesPerSecond()
+			return r.GetCluster()
 		}
 	}
-	return 0
+	return nil
 }

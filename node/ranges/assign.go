@@ -29,6 +29,9 @@ func (c *Controller) assign(id base.RangeID, d *rangepb.Assignment) *rangepb.Ass
 		c.add(id)
 	}
 	resp.BytesSent, resp.BytesTotal = c.store.Sending(id)
+	if view.Descriptor.Shard != nil {
+		resp.BytesSent, resp.BytesTotal = c.shards.Sending(view.Descriptor)
+	}
 	return resp
 }
 

@@ -54,6 +54,8 @@ type Shards interface {
 	HandOver(base.RangeID, base.ReplicaID) bool
 	// Bytes returns the size of the local copy.
 	Bytes(base.RangeID) int64
+	// Sending returns the progress of the copy that a learner receives.
+	Sending(*metapb.RangeDescriptor) (sent, total uint64)
 }
 
 // Controller changes the ranges that this node leads. It is safe for concurrent use.
@@ -241,6 +243,15 @@ func (c *Controller) OnApplied(a store.Applied) {
 	c.mu.Lock()
 	c.written[a.Range] = struct{}{}
 	c.mu.Unlock()
+}
+
+// OnShardChanged implements shards.Observer.
+func (c *Controller) OnShardChanged(id base.RangeID) { c.add(id) }
+
+// OnShardSized implements shards.Observer.
+func (c *Controller) OnShardSized(id base.RangeID, bytes int64, copyTime time.Duration) {
+	c.reports.Sized(id, bytes)
+	c.reports.CopyTime(id, copyTime)
 }
 
 // PeerUp implements transport.PeerObserver: what failed because of the node can be tried again.

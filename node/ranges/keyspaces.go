@@ -2,7 +2,6 @@ package ranges
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"log/slog"
 	"maps"
@@ -20,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/systable"
@@ -224,10 +224,10 @@ func initialRanges(rec *metapb.KeyspaceRecord) []*metapb.RangeDescriptor {
 		d.RangeId += uint64(i)
 		d.Shard = &metapb.ShardSettings{Group: rec.Name, Acks: g.Acks, Election: g.Election}
 		if i > 0 {
-			d.Start = shardKey(i)
+			d.Start = desc.ShardKey(uint32(i))
 		}
 		if i+1 < len(out) {
-			d.End = shardKey(i + 1)
+			d.End = desc.ShardKey(uint32(i + 1))
 		}
 		stride := 1
 		if n > 1 {
@@ -247,8 +247,6 @@ func initialRanges(rec *metapb.KeyspaceRecord) []*metapb.RangeDescriptor {
 	}
 	return out
 }
-
-func shardKey(i int) []byte { return binary.BigEndian.AppendUint32(nil, uint32(i)) }
 
 // placeReplicas creates the first replicas of a keyspace. A majority of each range suffices, since its leader brings the others up to date. Nodes that
 // cannot be reached, because they have just joined, are asked again.

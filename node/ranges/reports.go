@@ -5,6 +5,7 @@ import (
 	"math"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
@@ -37,6 +38,7 @@ type ledRange struct {
 	keyspace   base.KeyspaceID
 	generation base.Generation
 	bytes      int64 // unknownSize until the first request
+	copyTime   time.Duration
 	rate       float64
 	behind     []base.NodeID
 	busy       string
@@ -99,6 +101,16 @@ func (r *Reports) Sized(id base.RangeID, bytes int64) {
 		r.led[id] = l
 	case differs(float64(l.bytes), float64(bytes), reportBytes):
 		l.bytes = bytes
+		r.record(id, l)
+	}
+}
+
+// CopyTime records how long it takes to copy a shard.
+func (r *Reports) CopyTime(id base.RangeID, d time.Duration) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if l, ok := r.led[id]; ok && differs(l.copyTime.Seconds(), d.Seconds(), 1) {
+		l.copyTime = d
 		r.record(id, l)
 	}
 }
@@ -268,7 +280,7 @@ func (l *ledRange) report(id base.RangeID, d *metapb.RangeDescriptor) *rangepb.R
 	if d == nil {
 		d = &metapb.RangeDescriptor{RangeId: uint64(id), KeyspaceId: uint64(l.keyspace), Generation: uint64(l.generation)}
 	}
-	out := &rangepb.RangeReport{Descriptor_: d, Bytes: uint64(max(0, l.bytes)), RequestsPerSecond: l.rate, Busy: l.busy}
+	out := &rangepb.RangeReport{Descriptor_: d, Bytes: uint64(max(0, l.bytes)), RequestsPerSecond: l.rate, Busy: l.busy, CopyMicros: l.copyTime.Microseconds()}
 	for _, n := range l.behind {
 		out.Behind = append(out.Behind, uint64(n))
 	}

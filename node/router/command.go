@@ -32,6 +32,7 @@ func checkCommand(data []byte) error {
 		err = proto.Unmarshal(body.Compaction, &pb.CompactionRequest{})
 	case *kvpb.Command_PublishDescriptor, *kvpb.Command_UnpublishDescriptor, *kvpb.Command_Split, *kvpb.Command_BumpRevision,
 		*kvpb.Command_Freeze, *kvpb.Command_Merge, *kvpb.Command_AbortMerge, *kvpb.Command_Unfreeze, *kvpb.Command_Subsumed,
+		*kvpb.Command_SetShardLeader, *kvpb.Command_ChangeShard,
 		*kvpb.Command_LeaseGrant, *kvpb.Command_LeaseRevoke, *kvpb.Command_LeaseAddSpan, *kvpb.Command_LeaseAttach, *kvpb.Command_LeaseDetach:
 	case *kvpb.Command_ChangeReplicas:
 		err = errors.New("a membership change is proposed on the leader's node only")
@@ -65,6 +66,10 @@ func newResponse(cmd *kvpb.Command) (proto.Message, error) {
 		return &kvpb.PublishDescriptorResponse{}, nil
 	case *kvpb.Command_UnpublishDescriptor:
 		return &kvpb.UnpublishDescriptorResponse{}, nil
+	case *kvpb.Command_SetShardLeader:
+		return &kvpb.SetShardLeaderResponse{}, nil
+	case *kvpb.Command_ChangeShard:
+		return &kvpb.ChangeShardResponse{}, nil
 	case *kvpb.Command_Split:
 		return &kvpb.SplitResponse{}, nil
 	case *kvpb.Command_Freeze:

@@ -1,35 +1,33 @@
 package shards
 
 import (
-	"fmt"
-
-	"google.golang.org/protobuf/proto"
-
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/leadership"
-	"github.com/cairndb/cairn/shard"
 )
 
-// recordLeader records the events for a committed change of a shard's leader. previous is nil for the first leader.
-func (s *Shards) recordLeader(group string, id shard.ID, previous, l *metapb.ShardLeader) {
-	record := func(kind eventpb.Kind, message string) {
-		s.cfg.Events.Record(&eventpb.Event{
-			Kind: kind, Group: group, Shard: proto.Uint32(uint32(id)), Epoch: l.Epoch, PeerNodeId: previous.GetNodeId(), Message: message,
-		})
+// record records an event about a copy. It also logs the problems among them.
+func (s *Shards) record(n name, e *eventpb.Event) {
+	if e.Kind != eventpb.Kind_KIND_LEADER_CHANGED && e.Kind != eventpb.Kind_KIND_COPY_DELETED {
+		s.cfg.Logger.Warn("problem with a shard", "shard", n, "event", e.Kind, "reason", e.Message)
 	}
+	e.Group, e.Shard = n.groupName, new(uint32(n.shard))
+	s.cfg.Events.Record(e)
+}
+
+// recordLeader records a new epoch, and the writes that it may have lost. before is the descriptor with the previous one.
+func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *metapb.ShardLeader) {
+	previous, cause := before.ShardLeader, "failover"
 	switch {
-	case l.Closed:
-		return
+	case leadership.DatabaseElects(before):
+		cause = "elected by the database: " + l.Endpoint
 	case previous == nil:
-		record(eventpb.Kind_KIND_LEADER_CHANGED, "first leader")
+		cause = "first leader"
 	case previous.Closed:
-		record(eventpb.Kind_KIND_LEADER_CHANGED, "planned hand-over")
-	default:
-		record(eventpb.Kind_KIND_LEADER_CHANGED, "failover")
+		cause = "planned hand-over"
 	}
-	if has, heard := leadership.PositionOf(l.Position), leadership.PositionOf(l.Heard); heard.Compare(has) > 0 {
-		record(eventpb.Kind_KIND_POSSIBLE_LOSS,
-			fmt.Sprintf("the new leader is at %d:%d, the previous one had reached at least %d:%d", has.Epoch, has.Offset, heard.Epoch, heard.Offset))
+	s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_LEADER_CHANGED, Epoch: l.Epoch, PeerNodeId: previous.GetNodeId(), Message: cause})
+	if loss := leadership.PossibleLoss(before, l); loss != "" {
+		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_POSSIBLE_LOSS, Epoch: l.Epoch, PeerNodeId: previous.GetNodeId(), Message: loss})
 	}
 }

@@ -6,8 +6,23 @@ import "time"
 const (
 	// fenceTimeout limits one question to another node. A copy answers after one sync.
 	fenceTimeout = 2 * time.Second
-	// noStorageRetry limits the pause of a shard whose group has no storage on this node. New agents end the pause.
-	noStorageRetry = 10 * time.Second
+	// ownFenceGrace is how long a new leader waits for its own storage once the other answers suffice to choose another copy. Usually it holds as much.
+	ownFenceGrace = 250 * time.Millisecond
+	// callTimeout limits Follow and Confirm, and longCallTimeout Lead and Drop, which may have to recover or delete much data.
+	callTimeout     = 10 * time.Second
+	longCallTimeout = 5 * time.Minute
+	// A storage refuses a copy after refusalFailures failures over at least refusalTime, which is longer than the restart of an agent. The refusal holds for
+	// refusalTime after the last failure: longer than the interval at which a scheduler asks. Failures are forgotten after failuresLast.
+	refusalFailures = 3
+	refusalTime     = 4 * time.Second
+	failuresLast    = 10 * time.Minute
+	// monitorInterval is the interval for reading the latency of a storage in use. The status of its active copies is read at every sweepTicks-th time, together
+	// with that of sweepCopies idle ones, so that the cost of idle shards does not depend on their number.
+	monitorInterval = time.Second
+	sweepTicks      = 5
+	sweepCopies     = 64
+	// statusBatch limits the copies of one call of Status, to keep messages small.
+	statusBatch = 1000
 	// transferRetry is the time after which the leadership of a range is transferred to another replica: several round trips and syncs.
 	transferRetry = 200 * time.Millisecond
 	// handOverTimeout limits a planned hand-over. After that the leader continues.
@@ -15,6 +30,10 @@ const (
 	// coresPerHandOver limits the copies of a node that have stopped for a hand-over. Each takes some 10 ms of CPU time on the nodes of the shard, so that more at
 	// once only make all pauses longer.
 	coresPerHandOver = 2
+	// idleHandOvers is the number of idle shards that count like one in use: no client waits for them.
+	idleHandOvers = 32
+	// handOverSlot is the longest time for which a hand-over delays others. After that it waits for its storage, not for the CPU.
+	handOverSlot = 100 * time.Millisecond
 	// maxLent limits how long a storage agent in another process may serve without a new message of this node, and how long a restarted node may have to wait
 	// before it starts. The leases usually end earlier.
 	maxLent = 500 * time.Millisecond

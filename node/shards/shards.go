@@ -1,19 +1,30 @@
 // Package shards runs the storage agents of this node: it tells the database which copies to open, follow and drop, and which of them leads.
 //
-// meta/leadership decides the steps, one copy at a time. A copy without work has no goroutine and no timer, so idle shards cost nothing. Start reading at run.
+// meta/leadership decides the steps, one copy at a time. A copy without work has no goroutine and no timer, so idle shards cost nothing.
+//
+//	copy.go      the loop of one copy; start here
+//	steps.go     follow, lead, propose
+//	fence.go     both sides of Fence
+//	handover.go  planned changes of the leader
+//	claim.go     which range owns the data of a shard, and its deletion
+//	monitor.go   reads the status of a storage, and paces its copying
+//	status.go    answers for node/ranges and node/placement
+//	agent.go     a storage in another process
 package shards
 
 import (
 	"context"
-	"encoding/binary"
-	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
 	"runtime"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/semaphore"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/nodepb"
@@ -22,7 +33,6 @@ import (
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
 )
@@ -61,26 +71,43 @@ type Config struct {
 	Logger *slog.Logger
 }
 
+// Observer learns what the storage reports about the shards that this node leads. Its methods must not block.
+type Observer interface {
+	// OnShardChanged is called when the result of MayChange may have changed.
+	OnShardChanged(base.RangeID)
+	OnShardSized(id base.RangeID, bytes int64, copyTime time.Duration)
+}
+
 // Shards runs the copies of shards on this node. It is safe for concurrent use. The methods that report changes do not block.
 type Shards struct {
 	nodepb.UnimplementedShardsServer
-	cfg    Config
-	store  *store.Store
-	router *router.Router
-	nodes  router.Nodes
-
-	handingOver chan struct{} // one element for each copy that has stopped for a hand-over
+	cfg       Config
+	store     *store.Store
+	router    *router.Router
+	nodes     router.Nodes
+	observer  Observer
+	monitors  map[*Group]*monitor // immutable
+	handOvers *semaphore.Weighted
+	policy    atomic.Pointer[metapb.ClusterPolicy]
+	bytes     atomic.Int64 // of all copies
 
 	ctx    context.Context
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 
 	mu      sync.Mutex
-	stopped bool
+	running bool
 	copies  map[base.RangeID]*localCopy
-	groups  map[base.KeyspaceID]*Group // as far as they are known; nil: this node has no storage for the group
-	bytes   map[base.RangeID]int64
+	owners  map[name]*localCopy // the copies that have data in a storage (see claim)
 }
+
+// name identifies a shard for its storage and for users.
+type name struct {
+	groupName string
+	shard     shard.ID
+}
+
+func (n name) String() string { return fmt.Sprintf("%s/%d", n.groupName, n.shard) }
 
 // New returns the shards of a node. Start runs them.
 func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards, error) {
@@ -98,22 +125,36 @@ func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards
 		}
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	return &Shards{
-		cfg: cfg, store: s, router: rt, nodes: n, ctx: ctx, cancel: cancel,
-		handingOver: make(chan struct{}, max(1, runtime.GOMAXPROCS(0)/coresPerHandOver)), copies: make(map[base.RangeID]*localCopy), groups: make(map[base.KeyspaceID]*Group),
-	}, nil
+	sh := &Shards{
+		cfg: cfg, store: s, router: rt, nodes: n, ctx: ctx, cancel: cancel, monitors: make(map[*Group]*monitor),
+		handOvers: semaphore.NewWeighted(int64(idleHandOvers * max(1, runtime.GOMAXPROCS(0)/coresPerHandOver))),
+		copies:    make(map[base.RangeID]*localCopy), owners: make(map[name]*localCopy),
+	}
+	for i := range cfg.Groups {
+		sh.monitors[&cfg.Groups[i]] = newMonitor(sh, &cfg.Groups[i])
+	}
+	return sh, sh.loadClaims()
 }
 
-// Start starts the copies of the local replicas.
+// Observe sets the observer. Call it before Start.
+func (s *Shards) Observe(o Observer) { s.observer = o }
+
+// Start starts the copies of the local replicas, and deletes those whose replica was removed before the node stopped. The store must have started.
 func (s *Shards) Start() {
-	for id, v := range s.store.Views() {
-		if base.KeyspaceID(v.Descriptor.KeyspaceId).Managed() {
-			s.wake(s.copy(id, v.Descriptor))
-		}
+	for _, v := range s.store.Views() {
+		s.copyOf(v.Descriptor)
 	}
-	s.wg.Go(s.maintain)
+	s.mu.Lock()
+	s.running = s.ctx.Err() == nil
+	s.mu.Unlock()
+	for _, c := range s.all() {
+		c.mu.Lock()
+		c.removed = c.removed || !s.store.Has(c.id)
+		c.mu.Unlock()
+		s.wake(c)
+	}
 	for i := range s.cfg.Groups {
-		s.wg.Go(func() { s.dropOrphans(&s.cfg.Groups[i]) })
+		s.wg.Go(s.monitors[&s.cfg.Groups[i]].run)
 		if a, ok := s.cfg.Groups[i].Storage.(*agent); ok {
 			s.wg.Go(func() { a.run(s) })
 		}
@@ -123,7 +164,7 @@ func (s *Shards) Start() {
 // Stop stops all work. Calls of the storage are cancelled. No copy leads afterwards.
 func (s *Shards) Stop() {
 	s.mu.Lock()
-	s.stopped = true
+	s.running = false
 	for _, c := range s.copies {
 		c.serving.Store(nil)
 	}
@@ -142,63 +183,60 @@ func (s *Shards) Stop() {
 
 // OnReplicaChanged implements store.ReplicaObserver.
 func (s *Shards) OnReplicaChanged(ch raftgroup.StateChange) {
-	s.mu.Lock()
-	c := s.copies[ch.Range]
-	s.mu.Unlock()
-	if c == nil {
-		if ch.Destroyed || !base.KeyspaceID(ch.Descriptor.GetKeyspaceId()).Managed() {
-			return
-		}
-		c = s.copy(ch.Range, ch.Descriptor)
+	c := s.copy(ch.Range)
+	if c == nil && !ch.Destroyed {
+		c = s.copyOf(ch.Descriptor)
 	}
-	if c.onReplicaChanged(&ch) {
-		<-s.handingOver
-	}
-	s.wake(c)
-}
-
-// OnApplied implements store.ApplyObserver. A new leader may take over when it has applied an entry of its term.
-func (s *Shards) OnApplied(a store.Applied) {
-	s.mu.Lock()
-	c := s.copies[a.Range]
-	s.mu.Unlock()
 	if c != nil {
+		c.onReplicaChanged(&ch)
 		s.wake(c)
 	}
 }
 
-// OnNodesChanged is called when node records may have changed. Copies that wait for a storage agent or its endpoint try again.
-func (s *Shards) OnNodesChanged() {
-	for _, c := range s.all() {
-		c.mu.Lock()
-		waits := c.waiting != ""
-		c.mu.Unlock()
-		if waits {
-			s.wake(c)
-		}
+// OnApplied implements store.ApplyObserver. A new leader may take over when it has applied an entry of its term.
+func (s *Shards) OnApplied(a store.Applied) {
+	if c := s.copy(a.Range); c != nil {
+		s.wake(c)
 	}
+}
+
+// copy returns the copy of a range, or nil.
+func (s *Shards) copy(id base.RangeID) *localCopy {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.copies[id]
+}
+
+// copyOf returns the copy of a range, and creates it if necessary. It returns nil if the range does not stand for a shard.
+func (s *Shards) copyOf(d *metapb.RangeDescriptor) *localCopy {
+	if d.GetShard() == nil {
+		return nil
+	}
+	return s.add(base.RangeID(d.RangeId), name{d.Shard.Group, shard.ID(desc.ShardNumber(d))})
+}
+
+func (s *Shards) add(id base.RangeID, n name) *localCopy {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.copies[id] == nil {
+		c := &localCopy{id: id, name: n, woken: make(chan struct{}, 1), data: semaphore.NewWeighted(1)}
+		if i := slices.IndexFunc(s.cfg.Groups, func(g Group) bool { return g.Name == n.groupName }); i >= 0 {
+			c.group = &s.cfg.Groups[i]
+		}
+		s.copies[id] = c
+	}
+	return s.copies[id]
 }
 
 func (s *Shards) all() []*localCopy {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	out := make([]*localCopy, 0, len(s.copies))
-	for _, c := range s.copies {
-		out = append(out, c)
-	}
-	return out
+	return slices.Collect(maps.Values(s.copies))
 }
 
 // ofGroup returns the copies of a group.
-func (s *Shards) ofGroup(g *Group) (out []*localCopy) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, c := range s.copies {
-		if s.groups[c.keyspace] == g {
-			out = append(out, c)
-		}
-	}
-	return out
+func (s *Shards) ofGroup(g *Group) []*localCopy {
+	return slices.DeleteFunc(s.all(), func(c *localCopy) bool { return c.group != g })
 }
 
 // wakeGroup makes the copies of a group continue after its agent has attached, or has ended.
@@ -211,133 +249,26 @@ func (s *Shards) wakeGroup(g *Group, ended bool) {
 	}
 }
 
-// notify implements shard.Copy.Notify.
-func (s *Shards) notify(g *Group, id shard.ID) {
-	for _, c := range s.ofGroup(g) {
-		if c.shard == id {
-			s.wake(c)
-		}
-	}
-}
-
-// copy returns the copy of a range, and creates it if necessary.
-func (s *Shards) copy(id base.RangeID, d *metapb.RangeDescriptor) *localCopy {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	c := s.copies[id]
-	if c == nil {
-		c = &localCopy{id: id, keyspace: base.KeyspaceID(d.KeyspaceId), shard: numberOf(d), woken: make(chan struct{}, 1)}
-		s.copies[id] = c
-	}
-	return c
-}
-
 // wake makes a copy take its next steps, if it has any.
 func (s *Shards) wake(c *localCopy) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.stopped {
+	if !s.running {
 		return
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.changed = true
 	if c.running {
-		select {
-		case c.woken <- struct{}{}:
-		default:
-		}
+		signal(c.woken)
 		return
 	}
 	c.running = true
 	s.wg.Go(func() { s.run(c) })
 }
 
-// numberOf returns the number of the shard that a range stands for. Shard i starts at key i.
-func numberOf(d *metapb.RangeDescriptor) shard.ID {
-	if len(d.GetStart()) != 4 {
-		return 0
-	}
-	return shard.ID(binary.BigEndian.Uint32(d.Start))
-}
-
-var (
-	errNoStorage = errors.New("this node has no storage for the shard group")
-	errNoRecord  = errors.New("the shard group has no record")
-)
-
-// group returns the group of a keyspace, or errNoStorage.
-func (s *Shards) group(ctx context.Context, ks base.KeyspaceID) (*Group, error) {
-	if len(s.cfg.Groups) == 0 {
-		return nil, errNoStorage
-	}
-	s.mu.Lock()
-	g, known := s.groups[ks]
-	s.mu.Unlock()
-	if !known {
-		records, err := systable.Keyspaces(ctx, systable.Serializable(s.router))
-		if err != nil {
-			return nil, fmt.Errorf("read the name of %s: %w", ks, err)
-		}
-		for _, r := range records {
-			if base.KeyspaceID(r.KeyspaceId) != ks {
-				continue
-			}
-			known = true
-			for i := range s.cfg.Groups {
-				if s.cfg.Groups[i].Name == r.Name {
-					g = &s.cfg.Groups[i]
-				}
-			}
-		}
-		if !known {
-			return nil, fmt.Errorf("%s: %w", ks, errNoRecord)
-		}
-		s.mu.Lock()
-		s.groups[ks] = g
-		s.mu.Unlock()
-	}
-	if g == nil {
-		return nil, errNoStorage
-	}
-	return g, nil
-}
-
-// members returns the copies of a shard for its storage. Copies on nodes without an agent have no endpoint.
-func (s *Shards) members(g *Group, d *metapb.RangeDescriptor) []shard.Member {
-	endpoints := map[uint64]string{}
-	for _, n := range s.nodes.Nodes() {
-		for _, a := range n.Agents {
-			if a.Group == g.Name {
-				endpoints[n.NodeId] = a.Endpoint
-			}
-		}
-	}
-	var out []shard.Member
-	for _, r := range d.Replicas {
-		inNew, inOld := desc.Votes(r.Role)
-		out = append(out, shard.Member{
-			Replica: r.ReplicaId, Node: r.NodeId, Endpoint: endpoints[r.NodeId], Voter: inNew || inOld, Joining: inNew && !inOld, Leaving: inOld && !inNew,
-		})
-	}
-	return out
-}
-
-// maintain keeps the leaders' leases, which end when an idle range hibernates, and reads the sizes of the copies.
-func (s *Shards) maintain() {
-	tick := time.NewTicker(store.HibernateAfter / 4)
-	defer tick.Stop()
-	for {
-		for _, c := range s.all() {
-			if c.serving.Load() != nil {
-				s.store.KeepAwake(c.id)
-			}
-		}
-		s.readSizes()
-		select {
-		case <-tick.C:
-		case <-s.ctx.Done():
-			return
-		}
+func signal(c chan struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
 	}
 }

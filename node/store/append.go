@@ -94,10 +94,8 @@ func (a *appender) destroy(b engine.Writer, ap *raftgroup.Append) error {
 	if err := b.DeleteRange(span.Start, span.End); err != nil {
 		return err
 	}
-	for _, k := range [][]byte{keys.RaftReplicaID(ap.Range), keys.RaftShardCopy(ap.Range)} {
-		if err := b.Delete(k); err != nil {
-			return err
-		}
+	if err := b.Delete(keys.RaftReplicaID(ap.Range)); err != nil {
+		return err
 	}
 	// The loop's descriptor may be older: if a split was applied since, part of the keys belongs to another range.
 	held, err := apply.LoadDescriptor(a.eng, ap.Range)

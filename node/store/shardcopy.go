@@ -1,20 +1,49 @@
 package store
 
 import (
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
 )
 
-// HadShardCopy reports whether a local replica has had a copy of its shard's data, so that a missing copy is a lost one.
-func (s *Store) HadShardCopy(id base.RangeID, replica base.ReplicaID) (bool, error) {
-	last, err := readUint(s.eng, keys.RaftShardCopy(id))
-	return last == uint64(replica), err
+// ShardCopies returns the records of all copies of shards. It may be called before Start.
+func (s *Store) ShardCopies() (out []*metapb.ShardCopy, err error) {
+	span := keys.RaftShardCopySpan()
+	it, err := s.eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
+	if err != nil {
+		return nil, err
+	}
+	defer it.Close()
+	for ok := it.First(); ok; ok = it.Next() {
+		raw, err := it.Value()
+		if err != nil {
+			return nil, err
+		}
+		c := &metapb.ShardCopy{}
+		if err := proto.Unmarshal(raw, c); err != nil {
+			return nil, &base.Corruption{Where: keys.Pretty(it.Key()), Cause: err}
+		}
+		out = append(out, c)
+	}
+	return out, it.Error()
 }
 
-// SetShardCopy records durably that a local replica is about to get a copy of its shard's data.
-func (s *Store) SetShardCopy(id base.RangeID, replica base.ReplicaID) error {
+// SetShardCopy durably stores the record of a range's copy, or deletes it if c is nil.
+func (s *Store) SetShardCopy(id base.RangeID, c *metapb.ShardCopy) error {
+	raw, err := proto.Marshal(c)
+	if err != nil {
+		return err
+	}
 	b := s.eng.NewBatch()
-	if err := b.Set(keys.RaftShardCopy(id), uintBytes(nil, uint64(replica))); err != nil {
+	if c == nil {
+		err = b.Delete(keys.RaftShardCopy(id))
+	} else {
+		err = b.Set(keys.RaftShardCopy(id), raw)
+	}
+	if err != nil {
 		b.Close()
 		return err
 	}

@@ -104,6 +104,12 @@ func (s *Store) SetInUse(is bool) {
 	}
 }
 
+// SupportedBy reports whether a node supports this one now.
+func (s *Store) SupportedBy(n base.NodeID) bool {
+	_, until := s.supports.Support(n)
+	return n == s.node || until > s.Now()
+}
+
 // busy reports whether any loop has a leader that is not quiescent, or leases are in use otherwise.
 func (s *Store) busy() bool {
 	return s.inUse.Load() || slices.ContainsFunc(s.workers, func(w *worker) bool { return w.awake.Load() > 0 })

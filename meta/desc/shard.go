@@ -1,0 +1,38 @@
+package desc
+
+import (
+	"encoding/binary"
+
+	"github.com/cairndb/cairn/api/metapb"
+)
+
+// ShardKey returns the key of a shard in its managed keyspace. The range of each shard but the first starts there.
+func ShardKey(shard uint32) []byte { return binary.BigEndian.AppendUint32(nil, shard) }
+
+// ShardNumber returns the number of the shard that a range stands for.
+func ShardNumber(d *metapb.RangeDescriptor) uint32 {
+	if len(d.GetStart()) != 4 {
+		return 0
+	}
+	return binary.BigEndian.Uint32(d.Start)
+}
+
+// WithShardLeader returns the descriptor with another leader of its shard.
+func WithShardLeader(d *metapb.RangeDescriptor, l *metapb.ShardLeader) *metapb.RangeDescriptor {
+	next := successor(d)
+	next.ShardLeader = l
+	if next.Shard != nil {
+		next.Shard.AcceptLoss = false
+	}
+	return next
+}
+
+// ShardPaused is the reason why a paused shard does not change.
+const ShardPaused = "the shard is paused (end this with cairn shard resume)"
+
+// WithShardSettings returns the descriptor with other settings of its shard.
+func WithShardSettings(d *metapb.RangeDescriptor, s *metapb.ShardSettings) *metapb.RangeDescriptor {
+	next := successor(d)
+	next.Shard = s
+	return next
+}

@@ -1,0 +1,107 @@
+package shards
+
+import (
+	"context"
+	"errors"
+
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/shard"
+)
+
+// A range claims its shard in the node's store before its first call of the storage, and releases the claim after the storage has deleted the data. So:
+//
+//   - Data is deleted only if a replica of this store has used it and was removed, also if the node stops in between. Any other data is reported and kept.
+//   - A group that is created again under the same name never sees the data of its predecessor.
+//   - A copy that is missing although its replica had one is known to be lost.
+
+var (
+	errNoStorage = errors.New("this node has no storage for the shard group")
+	errClaimed   = errors.New("the storage still holds this shard of a dropped group with the same name")
+)
+
+func (s *Shards) loadClaims() error {
+	records, err := s.store.ShardCopies()
+	for _, r := range records {
+		c := s.add(base.RangeID(r.RangeId), name{r.Group, shard.ID(r.Shard)})
+		c.record, s.owners[c.name] = r, c
+	}
+	return err
+}
+
+// owner returns the copy that has claimed a shard, or nil.
+func (s *Shards) owner(n name) *localCopy {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.owners[n]
+}
+
+// claim stores the claim of a range, with the replica that has a copy, or 0. c.data is held.
+func (s *Shards) claim(c *localCopy, replica uint64) error {
+	if c.group == nil {
+		return errNoStorage
+	}
+	if c.record != nil && c.record.ReplicaId == replica {
+		return nil
+	}
+	s.mu.Lock()
+	if s.owners[c.name] == nil {
+		s.owners[c.name] = c
+	}
+	s.mu.Unlock()
+	if s.owner(c.name) != c {
+		return errClaimed
+	}
+	record := &metapb.ShardCopy{RangeId: uint64(c.id), Group: c.groupName, Shard: uint32(c.shard), ReplicaId: replica}
+	if err := s.store.SetShardCopy(c.id, record); err != nil {
+		return err
+	}
+	c.record = record
+	return nil
+}
+
+// markCopy records that the copy of a replica may acknowledge writes from now on, and reports whether it could before.
+func (s *Shards) markCopy(ctx context.Context, c *localCopy, replica base.ReplicaID) (had bool, err error) {
+	if err := c.data.Acquire(ctx, 1); err != nil {
+		return false, err
+	}
+	defer c.data.Release(1)
+	had = c.record.GetReplicaId() == uint64(replica)
+	return had, s.claim(c, uint64(replica))
+}
+
+// drop deletes the data of a replica that was removed. Without a storage the claim remains, and a later start deletes the data.
+func (s *Shards) drop(ctx context.Context, c *localCopy) error {
+	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
+	defer cancel()
+	if err := c.data.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer c.data.Release(1)
+	if c.record != nil && c.group != nil {
+		if err := c.group.Storage.Drop(ctx, c.shard); err != nil {
+			return err
+		}
+		if err := s.store.SetShardCopy(c.id, nil); err != nil {
+			return err
+		}
+		c.record = nil
+		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_COPY_DELETED, Message: "the shard has moved, or its group was dropped"})
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s.bytes.Add(-c.status.Bytes)
+	c.removed, c.started, c.core, c.status, c.failures = false, false, leadership.Copy{}, shard.Status{}, failures{}
+	if s.owners[c.name] == c {
+		delete(s.owners, c.name)
+	}
+	if _, replaced := s.store.State(c.id); !replaced {
+		delete(s.copies, c.id)
+		c.retired = true
+	}
+	return nil
+}

@@ -1,0 +1,77 @@
+package shards
+
+import (
+	"errors"
+	"time"
+
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// failures counts the recent failures of a copy's storage.
+type failures struct {
+	count       int
+	first, last time.Time
+	reason      string    // of the last one
+	retryAt     time.Time // until then the copy neither follows nor takes part in choosing a leader
+}
+
+func (f *failures) add(reason string) {
+	now := time.Now()
+	if now.Sub(f.last) > failuresLast {
+		*f = failures{first: now}
+	}
+	f.count, f.last, f.reason = f.count+1, now, reason
+}
+
+// refusal returns the reason of the last failure if the storage keeps failing, or "".
+func (f *failures) refusal() string {
+	if f.count < refusalFailures || f.last.Sub(f.first) < refusalTime || time.Since(f.last) > refusalTime {
+		return ""
+	}
+	return f.reason
+}
+
+// backoff returns the last failure while it is too early to use the copy again.
+func (c *localCopy) backoff() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if time.Now().Before(c.failures.retryAt) {
+		return errors.New(c.failures.reason)
+	}
+	return nil
+}
+
+// onFailed handles a copy that could not lead, or has stopped in the background. A leader gives up its epoch, and a follower starts again.
+func (s *Shards) onFailed(c *localCopy, reason string) {
+	c.mu.Lock()
+	repeated := c.failures.reason == reason && time.Since(c.failures.last) <= failuresLast
+	c.failures.add(reason)
+	c.failures.retryAt = time.Now().Add(min(base.RetryMin<<min(c.failures.count, 16), base.RetryMax))
+	c.mu.Unlock()
+	if !repeated {
+		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_REFUSED, Message: reason})
+	}
+	c.onStorageEnded()
+	s.wake(c)
+}
+
+// Refusal returns the reason why the storage refuses the copy of a range, or "". It records a refusal as an event.
+func (s *Shards) Refusal(id base.RangeID) string {
+	c := s.copy(id)
+	if c == nil {
+		return ""
+	}
+	c.mu.Lock()
+	reason := c.failures.refusal()
+	c.mu.Unlock()
+	if reason != "" {
+		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_REFUSED, Message: "the storage refuses a new copy: " + reason})
+	}
+	return reason
+}
+
+// reasonOf returns the text of an error without the code of gRPC.
+func reasonOf(err error) string { return status.Convert(err).Message() }

@@ -1,0 +1,139 @@
+package shards
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/nodepb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/shard"
+)
+
+var errLost = errors.New("the copy is lost")
+
+// fenceAnswer is the answer of one replica.
+type fenceAnswer struct {
+	replica *metapb.Replica
+	held    leadership.Held
+	err     error
+}
+
+// fence asks the nodes of several replicas what they hold, until the answers suffice for the next step. If a loss was accepted, any majority may lack writes,
+// so it waits for all of them.
+func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+	answers := make(chan fenceAnswer, len(step.Replicas))
+	for _, id := range step.Replicas {
+		s.wg.Go(func() { answers <- s.ask(c, f, desc.Replica(f.Descriptor, id)) })
+	}
+	next, ownPending := step, slices.Contains(step.Replicas, f.Replica)
+	var problems []string
+	var grace <-chan time.Time
+	for range step.Replicas {
+		select {
+		case a := <-answers:
+			id := base.ReplicaID(a.replica.ReplicaId)
+			ownPending = ownPending && id != f.Replica
+			if a.err != nil {
+				problems = append(problems, fmt.Sprintf("%s: %s", base.NodeID(a.replica.NodeId), reasonOf(a.err)))
+			}
+			c.update(func() {
+				if a.err == nil {
+					c.core.OnHeld(step.Epoch, id, a.held)
+				} else if id == f.Replica {
+					c.core.OnOwnFenceFailed(step.Epoch)
+				}
+				next = c.core.Next(f)
+			})
+		case <-grace:
+			return nil
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		switch {
+		case next.Action == leadership.Fence || f.Descriptor.Shard.AcceptLoss:
+		case !ownPending:
+			return nil
+		case grace == nil:
+			grace = time.After(ownFenceGrace)
+		}
+	}
+	if next.Action != leadership.Fence || len(problems) == 0 {
+		return nil
+	}
+	slices.Sort(problems)
+	return fmt.Errorf("%s (%s)", next.Reason, strings.Join(problems, "; "))
+}
+
+// ask fences one replica. The call outlives its step, because the copy should refuse the former leader in any case.
+func (s *Shards) ask(c *localCopy, f leadership.Facts, r *metapb.Replica) fenceAnswer {
+	ctx, cancel := context.WithTimeout(s.ctx, fenceTimeout)
+	defer cancel()
+	req := &nodepb.FenceRequest{RangeId: uint64(c.id), ReplicaId: r.ReplicaId, Term: f.Term}
+	var resp *nodepb.FenceResponse
+	var err error
+	if to := base.NodeID(r.NodeId); to == s.cfg.Node {
+		resp, err = s.Fence(ctx, req)
+	} else {
+		resp, err = nodepb.NewShardsClient(s.router.Conn(to)).Fence(ctx, req)
+	}
+	if err != nil {
+		return fenceAnswer{replica: r, err: err}
+	}
+	held := leadership.Held{Position: leadership.PositionOf(resp.Position), Whole: resp.Whole, History: resp.History, Heard: leadership.PositionOf(resp.Heard)}
+	return fenceAnswer{r, held, held.Check(f.Descriptor)}
+}
+
+// Fence implements nodepb.ShardsServer.
+func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.FenceResponse, error) {
+	id, replica := base.RangeID(req.RangeId), base.ReplicaID(req.ReplicaId)
+	c := s.copy(id)
+	if c == nil {
+		return nil, fmt.Errorf("%s is not a shard of this node", id)
+	}
+	if err := c.data.Acquire(ctx, 1); err != nil {
+		return nil, err
+	}
+	defer c.data.Release(1)
+	st, ok := s.store.State(id)
+	view := s.store.View(id)
+	switch {
+	case !ok || view == nil || st.Replica != replica:
+		return nil, fmt.Errorf("replica %s is not on this node", replica)
+	case st.Term != req.Term: // a later leader exists, or this replica has not heard of the calling one
+		return nil, fmt.Errorf("the replica is at term %d, not %d", st.Term, req.Term)
+	}
+	held, err := s.fenceStorage(ctx, c, replica, leadership.Epoch(view.Descriptor, req.Term))
+	switch {
+	case view.Descriptor.Shard.AcceptLoss && (err != nil || !held.Whole):
+		return &nodepb.FenceResponse{}, nil
+	case err != nil:
+		return nil, err
+	}
+	return &nodepb.FenceResponse{Position: positionOf(held.Position).Proto(), Whole: held.Whole, History: held.History, Heard: positionOf(held.Heard).Proto()}, nil
+}
+
+// fenceStorage fences the local copy. c.data is held.
+func (s *Shards) fenceStorage(ctx context.Context, c *localCopy, replica base.ReplicaID, epoch uint64) (shard.Held, error) {
+	if err := errors.Join(c.backoff(), s.claim(c, c.record.GetReplicaId())); err != nil {
+		return shard.Held{}, err
+	}
+	held, err := c.group.Storage.Fence(ctx, c.shard, shard.Epoch(epoch))
+	switch {
+	case err != nil || !held.Missing:
+		return held, err
+	case c.record.ReplicaId == uint64(replica):
+		return held, errLost
+	}
+	return shard.Held{Whole: true}, nil // a new copy holds everything up to the start of the log
+}
+
+func positionOf(p shard.Position) leadership.Position {
+	return leadership.Position{Epoch: uint64(p.Epoch), Offset: p.Offset}
+}

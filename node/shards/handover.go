@@ -1,0 +1,154 @@
+package shards
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/raftgroup"
+	"github.com/cairndb/cairn/shard"
+)
+
+// handOver is a requested change of the leader.
+type handOver struct {
+	to      base.ReplicaID
+	until   time.Time // when the request expires
+	release func()    // of its slot in Shards.handOvers; idempotent
+}
+
+// successor returns the replica that should lead, or 0.
+func (h *handOver) successor() base.ReplicaID {
+	if h.to == 0 || time.Now().After(h.until) {
+		return 0
+	}
+	return h.to
+}
+
+// HandOver transfers the leadership of a shard to another replica: the leader stops when the other copy holds everything. It returns at once, and false if the
+// range does not stand for a shard. The leader continues if the hand-over does not succeed in time.
+func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
+	c := s.copy(id)
+	if c == nil {
+		return false
+	}
+	c.mu.Lock()
+	st, _ := s.store.State(id)
+	start := st.Role == raftgroup.Leader && c.handOver.successor() == 0
+	if start {
+		c.handOver.to, c.handOver.until = to, time.Now().Add(handOverTimeout)
+	}
+	c.mu.Unlock()
+	if start {
+		s.wake(c)
+	}
+	return true
+}
+
+// yield stops a copy for its successor.
+func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+	s.store.KeepAwake(c.id) // before clients have to wait for it
+	if !s.acquireSlot(ctx, c) {
+		return nil
+	}
+	c.serving.Store(nil)
+	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
+	defer cancel()
+	at, err := c.group.Storage.Yield(ctx, c.shard, shard.Epoch(f.Descriptor.ShardLeader.Epoch), s.member(c, desc.Replica(f.Descriptor, step.To)))
+	if err != nil {
+		s.cfg.Logger.Info("hand-over failed; the leader continues", "shard", c.name, "reason", reasonOf(err))
+		c.releaseSlot()
+	}
+	c.update(func() {
+		if err != nil || leadership.DatabaseElects(f.Descriptor) {
+			c.handOver.to = 0
+			c.core.OnYielded(step.Epoch, nil)
+			return
+		}
+		c.handOver.until = time.Now().Add(handOverTimeout) // only the successor is known to hold everything
+		c.core.OnYielded(step.Epoch, new(positionOf(at)))
+	})
+	return nil
+}
+
+// acquireSlot waits until few other copies have stopped for a hand-over, so that each pause is short. It returns false if the request has expired.
+func (s *Shards) acquireSlot(ctx context.Context, c *localCopy) bool {
+	weight := int64(1)
+	if s.store.Rate(c.id) > 0 {
+		weight = idleHandOvers
+	}
+	c.mu.Lock()
+	ctx, cancel := context.WithDeadline(ctx, c.handOver.until)
+	c.mu.Unlock()
+	defer cancel()
+	if s.handOvers.Acquire(ctx, weight) != nil {
+		return false
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.handOver.release = sync.OnceFunc(func() { s.handOvers.Release(weight) })
+	time.AfterFunc(handOverSlot, c.handOver.release)
+	return true
+}
+
+func (c *localCopy) releaseSlot() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.handOver.release != nil {
+		c.handOver.release()
+		c.handOver.release = nil
+	}
+}
+
+// HandOverAll transfers the leadership of all shards that this node leads. It returns when none is left that another copy could lead, or when ctx ends.
+func (s *Shards) HandOverAll(ctx context.Context) { s.handOver(ctx, s.all) }
+
+func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
+	for ctx.Err() == nil {
+		left := false
+		for _, c := range copies() {
+			left = s.startHandOver(ctx, c) || left
+		}
+		if !left {
+			return
+		}
+		select {
+		case <-time.After(handOverSlot):
+		case <-ctx.Done():
+		}
+	}
+}
+
+// startHandOver hands a shard over to any voter whose copy has caught up, and reports whether a hand-over is in progress. The choice spreads the shards of a
+// node over the others.
+func (s *Shards) startHandOver(ctx context.Context, c *localCopy) bool {
+	st, _ := s.store.State(c.id)
+	if st.Role != raftgroup.Leader {
+		return false
+	}
+	c.mu.Lock()
+	pending := c.handOver.successor() != 0
+	c.mu.Unlock()
+	view := s.store.View(c.id)
+	if view == nil || view.Descriptor.Shard.Paused {
+		return false
+	}
+	if pending {
+		return true
+	}
+	lagging, err := s.Lagging(ctx, view.Descriptor)
+	if err != nil {
+		return false
+	}
+	var able []base.ReplicaID
+	for _, r := range view.Descriptor.Replicas {
+		id := base.ReplicaID(r.ReplicaId)
+		if inNew, _ := desc.Votes(r.Role); inNew && id != st.Replica && s.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) {
+			able = append(able, id)
+		}
+	}
+	return len(able) > 0 && s.HandOver(c.id, able[int(c.shard)%len(able)])
+}

@@ -1,0 +1,236 @@
+package shards
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/scheduler"
+	"github.com/cairndb/cairn/raftgroup"
+	"github.com/cairndb/cairn/shard"
+)
+
+// monitor reads the status of one storage's copies, and paces their copying. It reads a copy when the storage asks for that, regularly while the copy is in
+// use, and rarely otherwise.
+type monitor struct {
+	s        *Shards
+	group    *Group
+	notified chan struct{} // capacity 1
+
+	// Only run uses these.
+	surveyed bool         // the storage has listed all its copies
+	sweep    []*localCopy // the rest of the current round over all copies
+	pacer    scheduler.Pacer
+	limit    int64 // that the storage has accepted
+
+	mu      sync.Mutex
+	stale   map[shard.ID]bool // copies to read
+	copying map[shard.ID]bool // copies that send or receive existing data
+	paused  string            // reason why copying is paused
+}
+
+func newMonitor(s *Shards, g *Group) *monitor {
+	return &monitor{s: s, group: g, notified: make(chan struct{}, 1), stale: make(map[shard.ID]bool), copying: make(map[shard.ID]bool)}
+}
+
+// notify implements shard.Copy.Notify.
+func (s *Shards) notify(g *Group, id shard.ID) {
+	m := s.monitors[g]
+	m.markStale(id)
+	signal(m.notified)
+}
+
+func (m *monitor) markStale(ids ...shard.ID) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, id := range ids {
+		m.stale[id] = true
+	}
+}
+
+func (m *monitor) run() {
+	tick := time.NewTicker(monitorInterval)
+	defer tick.Stop()
+	for ticks := 0; ; {
+		select {
+		case <-m.notified:
+		case <-tick.C:
+			m.onTick(ticks%sweepTicks == 0)
+			ticks++
+		case <-m.s.ctx.Done():
+			return
+		}
+		m.readStale()
+	}
+}
+
+func (m *monitor) onTick(sweep bool) {
+	var active []shard.ID
+	inUse := false // by any group
+	for id := range m.s.store.Rates() {
+		if c := m.s.copy(id); c != nil {
+			if inUse = true; c.group == m.group {
+				active = append(active, c.shard)
+			}
+		}
+	}
+	m.s.store.SetInUse(inUse)
+	m.mu.Lock()
+	copying := slices.Collect(maps.Keys(m.copying))
+	m.mu.Unlock()
+	m.pace(len(active) > 0, len(copying) > 0)
+	if !sweep {
+		return
+	}
+	if !m.surveyed {
+		m.survey()
+	}
+	if len(m.sweep) == 0 {
+		m.sweep = m.s.ofGroup(m.group)
+	}
+	n := min(len(m.sweep), sweepCopies)
+	for _, c := range m.sweep[:n] {
+		active = append(active, c.shard)
+	}
+	m.sweep = m.sweep[n:]
+	m.markStale(append(active, copying...)...)
+}
+
+// pace sets the storage's limit for copying. It repeats the limit while there is copying, because the storage may have restarted.
+func (m *monitor) pace(inUse, copying bool) {
+	t, ok := m.group.Storage.(shard.Throttler)
+	if !ok {
+		return
+	}
+	ctx, cancel := context.WithTimeout(m.s.ctx, statusTimeout)
+	defer cancel()
+	var latency time.Duration
+	if inUse {
+		latency, _ = t.Latency(ctx) // without a reading there is no reason to pause
+	}
+	policy := m.s.policy.Load()
+	reason := m.pacer.Observe(latency, copying, policy)
+	m.mu.Lock()
+	m.paused = reason
+	m.mu.Unlock()
+	limit := int64(cmp.Or(policy.GetSnapshotBytesPerSecond(), base.SnapshotBytesPerSecond))
+	if reason != "" {
+		if limit = 0; m.limit != 0 {
+			m.s.cfg.Logger.Info("copying paused", "group", m.group.Name, "reason", reason)
+		}
+	}
+	if (copying || limit != m.limit) && t.LimitCopying(ctx, limit) == nil {
+		m.limit = limit
+	}
+}
+
+// survey reports the copies that no range of this node has claimed.
+func (m *monitor) survey() {
+	all, err := m.read(m.s.ctx)
+	m.surveyed = err == nil
+	for i := range all {
+		if n := (name{m.group.Name, all[i].ID}); m.s.owner(n) == nil && !all[i].Held.Missing {
+			m.s.record(n, &eventpb.Event{Kind: eventpb.Kind_KIND_COPY_UNKNOWN, Message: "the storage has a copy that this node never requested; it is kept"})
+		}
+	}
+}
+
+func (m *monitor) readStale() {
+	m.mu.Lock()
+	ids := slices.Collect(maps.Keys(m.stale))
+	if len(ids) > 0 {
+		m.stale = make(map[shard.ID]bool) // not clear: a map that was large stays slow to iterate
+	}
+	m.mu.Unlock()
+	for len(ids) > 0 {
+		n := min(len(ids), statusBatch)
+		if _, err := m.read(m.s.ctx, ids[:n]...); err != nil {
+			m.markStale(ids...) // for the next tick
+			return
+		}
+		ids = ids[n:]
+	}
+}
+
+// read reads the status of the given copies, or of all, and acts on it. It is safe for concurrent use.
+func (m *monitor) read(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	asked := time.Now()
+	all, err := m.group.Storage.Status(ctx, ids...)
+	if err != nil {
+		return nil, err
+	}
+	copying := map[shard.ID]bool{}
+	for i := range all {
+		if c := m.s.owner(name{m.group.Name, all[i].ID}); c != nil {
+			m.s.onStatus(c, all[i], asked)
+			if m.s.isCopying(c, &all[i]) {
+				copying[c.shard] = true
+			}
+		}
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, id := range ids {
+		delete(m.copying, id)
+	}
+	maps.Copy(m.copying, copying)
+	return all, nil
+}
+
+// isCopying reports whether a copy sends or receives existing data.
+func (s *Shards) isCopying(c *localCopy, st *shard.Status) bool {
+	replica, _ := s.store.State(c.id)
+	return replica.Role == raftgroup.Learner || !st.Held.Whole && !st.Held.Missing ||
+		slices.ContainsFunc(st.Followers, func(f shard.Follower) bool { return !f.CaughtUp && f.BytesLeft > 0 })
+}
+
+// onStatus acts on the differences between a reading of a copy and the previous one.
+func (s *Shards) onStatus(c *localCopy, st shard.Status, asked time.Time) {
+	st.Bytes = max(st.Bytes, 0)
+	c.mu.Lock()
+	if c.retired || asked.Before(c.statusAt) {
+		c.mu.Unlock()
+		return
+	}
+	old, first, failed, leads := c.status, c.statusAt.IsZero(), c.started && st.Failure != "", c.role.leads
+	c.status, c.statusAt, c.started = st, asked, c.started && !failed
+	s.bytes.Add(st.Bytes - old.Bytes)
+	c.mu.Unlock()
+	if failed {
+		s.onFailed(c, st.Failure)
+	}
+	if st.SetAside != "" && st.SetAside != old.SetAside {
+		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_POSSIBLE_LOSS, Message: "set aside: " + st.SetAside})
+	}
+	if st.Leader != old.Leader || st.Term != old.Term {
+		s.wake(c)
+	}
+	if !leads {
+		return
+	}
+	if l, ok := s.store.Lease(c.id); ok && !first && st.Requests > old.Requests {
+		l.CountRequests(c.id, st.Requests-old.Requests)
+	}
+	s.observer.OnShardSized(c.id, st.Bytes, st.CopyTime)
+	if !slices.Equal(caughtUp(&old), caughtUp(&st)) {
+		s.observer.OnShardChanged(c.id)
+	}
+}
+
+// caughtUp returns the followers that have caught up, in order.
+func caughtUp(st *shard.Status) (replicas []uint64) {
+	for _, f := range st.Followers {
+		if f.CaughtUp {
+			replicas = append(replicas, f.Replica)
+		}
+	}
+	slices.Sort(replicas)
+	return replicas
+}

@@ -1,0 +1,111 @@
+package shards
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/raftgroup"
+	"github.com/cairndb/cairn/shard"
+)
+
+// MayChange reports whether the replicas of a shard's range may change now. If not, it returns the reason. lagging lists the replicas whose data has not
+// caught up, as the leader's storage sees it: they must not vote or lead yet.
+func (s *Shards) MayChange(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string) {
+	const notReady = "the shard's leader is not ready"
+	c := s.copy(st.Range)
+	if c == nil {
+		return nil, notReady
+	}
+	c.mu.Lock()
+	confirmed, waiting := c.core.Confirmed(s.facts(c, st.Descriptor, st.Replica, role{st.Term, true})), c.waiting
+	c.mu.Unlock()
+	switch {
+	case !confirmed && waiting != "":
+		return nil, notReady + ": " + waiting
+	case !confirmed:
+		return nil, notReady
+	}
+	lagging, err := s.Lagging(ctx, st.Descriptor)
+	switch {
+	case err != nil:
+		return nil, "the shard's storage does not answer: " + reasonOf(err)
+	case st.Descriptor.Shard.Paused:
+		return lagging, desc.ShardPaused
+	}
+	return lagging, ""
+}
+
+// Lagging asks the storage which other replicas of a shard that this node leads have not caught up.
+func (s *Shards) Lagging(ctx context.Context, d *metapb.RangeDescriptor) (out []base.ReplicaID, err error) {
+	c := s.copy(base.RangeID(d.RangeId))
+	if c == nil || c.group == nil {
+		return nil, errNoStorage
+	}
+	all, err := s.monitors[c.group].read(ctx, c.shard)
+	if err != nil {
+		return nil, err
+	}
+	at := slices.IndexFunc(all, func(st shard.Status) bool { return st.ID == c.shard })
+	if at < 0 {
+		return nil, errors.New("the storage has no copy")
+	}
+	for _, r := range d.Replicas {
+		if base.NodeID(r.NodeId) != s.cfg.Node && !follower(&all[at], r).CaughtUp {
+			out = append(out, base.ReplicaID(r.ReplicaId))
+		}
+	}
+	return out, nil
+}
+
+// follower returns what a leader knows of another copy. One that it does not know lacks everything.
+func follower(st *shard.Status, r *metapb.Replica) shard.Follower {
+	for _, f := range st.Followers {
+		if f.Replica == r.ReplicaId {
+			return f
+		}
+	}
+	return shard.Follower{BytesLeft: st.Bytes}
+}
+
+// Bytes returns the size of a local copy, as of its latest reading.
+func (s *Shards) Bytes(id base.RangeID) int64 { return s.latestStatus(id).Bytes }
+
+// Sending returns the progress of the copies that the learners of a shard receive from this node.
+func (s *Shards) Sending(d *metapb.RangeDescriptor) (sent, total uint64) {
+	st := s.latestStatus(base.RangeID(d.RangeId))
+	for _, r := range d.Replicas {
+		if r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER {
+			left := min(max(follower(&st, r).BytesLeft, 0), st.Bytes)
+			sent, total = sent+uint64(st.Bytes-left), total+uint64(st.Bytes)
+		}
+	}
+	return sent, total
+}
+
+func (s *Shards) latestStatus(id base.RangeID) shard.Status {
+	c := s.copy(id)
+	if c == nil {
+		return shard.Status{}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.status
+}
+
+// AddLoad implements membership.Database.
+func (s *Shards) AddLoad(l *metapb.NodeLoad) {
+	l.Bytes += uint64(s.bytes.Load())
+	for _, m := range s.monitors {
+		m.mu.Lock()
+		l.CopyingPaused = cmp.Or(l.CopyingPaused, m.paused)
+		m.mu.Unlock()
+	}
+}
+
+// SetPolicy sets the limits of copying. nil selects the defaults.
+func (s *Shards) SetPolicy(p *metapb.ClusterPolicy) { s.policy.Store(p) }

@@ -1,0 +1,204 @@
+package shards
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/raftgroup"
+	"github.com/cairndb/cairn/shard"
+)
+
+// propose writes the leader of an epoch to the descriptor.
+func (s *Shards) propose(ctx context.Context, c *localCopy, f leadership.Facts, l *metapb.ShardLeader) error {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	if l.Endpoint = s.endpoint(c.group, l.NodeId); l.Endpoint == "" {
+		return unknownEndpoint(l.NodeId)
+	}
+	cmd := &kvpb.Command{Body: &kvpb.Command_SetShardLeader{SetShardLeader: &kvpb.SetShardLeader{Leader: l}}}
+	if !f.Leads { // the database has elected this copy
+		s.router.Learn(f.Descriptor)
+		if _, err := s.router.Write(ctx, base.KeyspaceID(f.Descriptor.KeyspaceId), desc.ShardKey(uint32(c.shard)), cmd); err != nil {
+			return err
+		}
+		select { // until the local replica has applied it
+		case <-c.woken:
+		case <-ctx.Done():
+		}
+	} else {
+		data, err := proto.Marshal(cmd)
+		if err != nil {
+			return err
+		}
+		if _, err := s.store.Propose(ctx, raftgroup.Proposal{Range: c.id, Data: data, Term: f.Term}); err != nil {
+			return err
+		}
+	}
+	if !l.Closed {
+		s.recordLeader(c, f.Descriptor, l)
+	}
+	return nil
+}
+
+// follow makes the copy follow the leader that the descriptor names.
+func (s *Shards) follow(ctx context.Context, c *localCopy, f leadership.Facts) error {
+	defer c.releaseSlot()
+	if err := c.backoff(); err != nil {
+		return err
+	}
+	if err := s.callFollow(ctx, c, f); err != nil {
+		if ctx.Err() == nil {
+			c.update(func() { c.failures.add(reasonOf(err)) })
+		}
+		return err
+	}
+	c.update(func() {
+		c.started = true
+		c.core.OnFollowing(f.Descriptor.ShardLeader.GetEpoch())
+		c.core.OnMember(f.Descriptor.Generation)
+	})
+	s.notify(c.group, c.shard)
+	return nil
+}
+
+func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Facts) error {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	had, err := s.markCopy(ctx, c, f.Replica)
+	if err != nil {
+		return err
+	}
+	goal, err := s.goal(c, f)
+	if err != nil {
+		return err
+	}
+	if had {
+		all, err := c.group.Storage.Status(ctx, c.shard)
+		if err != nil {
+			return err
+		}
+		goal.Lost = len(all) == 0 || all[0].Held.Missing
+	}
+	if err := c.group.Storage.Follow(ctx, goal); err != nil {
+		return err
+	}
+	if goal.Lost {
+		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_COPY_LOST, Message: "the storage no longer has the data, and copies it again"})
+	}
+	return nil
+}
+
+// lead opens the copy for clients. If the storage fails, the epoch ends, and another copy gets the chance to lead.
+func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) error {
+	goal, err := s.goal(c, f)
+	if err != nil {
+		return err
+	}
+	epoch := uint64(goal.Epoch)
+	goal.Leads = func() bool { return s.leads(c, epoch) }
+	call, cancel := context.WithTimeout(ctx, longCallTimeout)
+	defer cancel()
+	if err := c.group.Storage.Lead(call, goal); err != nil {
+		if ctx.Err() == nil {
+			s.onFailed(c, "cannot lead: "+reasonOf(err))
+		}
+		return err
+	}
+	if _, err := s.markCopy(ctx, c, f.Replica); err != nil { // not earlier: a copy that was never created is not lost
+		return err
+	}
+	c.update(func() {
+		c.started = true
+		if c.core.OnLeading(epoch, goal.Generation); c.core.Serves(f) {
+			c.serving.Store(&serving{epoch: epoch, term: f.Term})
+		}
+	})
+	if a, ok := c.group.Storage.(*agent); ok {
+		a.signal()
+	}
+	s.observer.OnShardChanged(c.id)
+	return nil
+}
+
+// confirm makes the leader use the current members.
+func (s *Shards) confirm(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+	goal, err := s.goal(c, f)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	if err := c.group.Storage.Confirm(ctx, goal); err != nil {
+		return fmt.Errorf("the storage has not confirmed the members: %s", reasonOf(err))
+	}
+	c.update(func() { c.core.OnConfirmed(step.Epoch, goal.Generation) })
+	s.observer.OnShardChanged(c.id)
+	return nil
+}
+
+// transfer transfers the leadership of the range, and waits for the change of role that cancels ctx.
+func (s *Shards) transfer(ctx context.Context, c *localCopy, step leadership.Step) {
+	s.cfg.Logger.Debug("transferring leadership", "shard", c.name, "to", step.To, "reason", step.Reason)
+	s.store.Transfer(c.id, step.To)
+	c.update(func() { c.core.OnTransfer(step.Epoch) })
+	select {
+	case <-ctx.Done():
+	case <-time.After(transferRetry):
+	}
+}
+
+// goal translates the descriptor for the storage.
+func (s *Shards) goal(c *localCopy, f leadership.Facts) (shard.Copy, error) {
+	d, leader := f.Descriptor, f.Descriptor.ShardLeader
+	goal := shard.Copy{
+		Group: c.groupName, ID: c.shard, Replica: uint64(f.Replica), Epoch: shard.Epoch(leader.GetEpoch()), History: leader.GetHistory(), Generation: d.Generation,
+		Async: d.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC, Notify: func() { s.notify(c.group, c.shard) },
+	}
+	for _, r := range d.Replicas {
+		m := s.member(c, r)
+		if m.Replica == leader.GetReplicaId() {
+			m.Endpoint = leader.Endpoint
+			goal.Leader = m
+		}
+		if m.Endpoint == "" && leadership.DatabaseElects(d) { // otherwise followers connect to the leader
+			return goal, unknownEndpoint(r.NodeId)
+		}
+		goal.Members = append(goal.Members, m)
+	}
+	return goal, nil
+}
+
+func (s *Shards) member(c *localCopy, r *metapb.Replica) shard.Member {
+	inNew, inOld := desc.Votes(r.Role)
+	return shard.Member{
+		Replica: r.ReplicaId, Node: r.NodeId, Endpoint: s.endpoint(c.group, r.NodeId), Voter: inNew || inOld, Joining: inNew && !inOld, Leaving: inOld && !inNew,
+	}
+}
+
+// endpoint returns where the storage of a group listens on a node, or "" if that is unknown.
+func (s *Shards) endpoint(g *Group, node uint64) string {
+	if base.NodeID(node) == s.cfg.Node {
+		return g.Endpoint
+	}
+	for _, n := range s.nodes.Nodes() {
+		for _, a := range n.Agents {
+			if n.NodeId == node && a.Group == g.Name {
+				return a.Endpoint
+			}
+		}
+	}
+	return ""
+}
+
+func unknownEndpoint(node uint64) error {
+	return fmt.Errorf("the database's endpoint on %s is unknown", base.NodeID(node))
+}
