@@ -16,12 +16,9 @@ import (
 	"syscall"
 	"time"
 
-	"google.golang.org/grpc"
-
 	"github.com/cairndb/cairn"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
-	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -113,15 +110,10 @@ func serve(ctx context.Context, listen, dir string, manage func(ctx context.Cont
 	if err != nil {
 		return err
 	}
-	server := grpc.NewServer()
-	kvpb.RegisterShardKVServer(server, db)
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	go func() { cancel(server.Serve(l)) }()
-	err = manage(ctx, db, l.Addr().String())        // until ctx ends; the shards are handed over
-	cut := time.AfterFunc(time.Second, server.Stop) // the streams of followers do not end by themselves
-	server.GracefulStop()
-	cut.Stop()
+	go func() { cancel(db.Serve(l)) }()
+	err = manage(ctx, db, l.Addr().String()) // until ctx ends; the shards are handed over
 	return errors.Join(err, db.Close())
 }
 

@@ -9,28 +9,37 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/shard"
 )
 
-// ErrUnknown reports that a write may or may not have taken effect.
+// ErrUnknown reports that a write may or may not have taken effect. After any other error it had none.
 var ErrUnknown = errors.New("outcome unknown")
 
-// Client reads and writes keys. It finds the leader of each key's shard in a map that Cairn keeps up to date. It is safe for concurrent use.
-type Client struct {
-	shards *client.ShardMap
+// Routes is the part of client.ShardMap that a Client uses.
+type Routes interface {
+	Len() int
+	Find(shard.ID) client.ShardRoute
+	Heal(client.ShardRoute)
+}
 
-	mu    sync.Mutex
-	conns map[string]*grpc.ClientConn
+// Client reads and writes keys. It is safe for concurrent use.
+type Client struct {
+	routes Routes
+	mu     sync.Mutex
+	conns  map[string]*grpc.ClientConn
 }
 
 // NewClient returns a client of the shards in a map.
-func NewClient(m *client.ShardMap) *Client {
-	return &Client{shards: m, conns: make(map[string]*grpc.ClientConn)}
-}
+func NewClient(m Routes) *Client { return &Client{routes: m, conns: map[string]*grpc.ClientConn{}} }
 
 // Close closes the connections.
 func (c *Client) Close() {
@@ -41,42 +50,6 @@ func (c *Client) Close() {
 	}
 }
 
-// Get reads a key, and reports whether it exists.
-func (c *Client) Get(ctx context.Context, key string) (value []byte, found bool, err error) {
-	err = c.call(ctx, key, false, func(ctx context.Context, kv kvpb.ShardKVClient, id uint32, opts ...grpc.CallOption) (*kvpb.Moved, error) {
-		resp, err := kv.Get(ctx, &kvpb.GetRequest{Shard: id, Key: []byte(key)}, opts...)
-		value, found = resp.GetValue(), resp.GetFound()
-		return resp.GetMoved(), err
-	})
-	return value, found, err
-}
-
-// Put writes a key.
-func (c *Client) Put(ctx context.Context, key string, value []byte) error {
-	_, err := c.write(ctx, &kvpb.Command{Key: []byte(key), Value: value})
-	return err
-}
-
-// Delete deletes a key.
-func (c *Client) Delete(ctx context.Context, key string) error {
-	_, err := c.write(ctx, &kvpb.Command{Key: []byte(key), Delete: true})
-	return err
-}
-
-// CompareAndSet writes a key if it has the expected value, and reports whether it did. A missing key has an empty value.
-func (c *Client) CompareAndSet(ctx context.Context, key string, expected, value []byte) (bool, error) {
-	return c.write(ctx, &kvpb.Command{Key: []byte(key), Value: value, Conditional: true, Expected: expected})
-}
-
-func (c *Client) write(ctx context.Context, cmd *kvpb.Command) (applied bool, err error) {
-	err = c.call(ctx, string(cmd.Key), true, func(ctx context.Context, kv kvpb.ShardKVClient, id uint32, opts ...grpc.CallOption) (*kvpb.Moved, error) {
-		resp, err := kv.Write(ctx, &kvpb.WriteRequest{Shard: id, Command: cmd}, opts...)
-		applied = resp.GetApplied()
-		return resp.GetMoved(), err
-	})
-	return applied, err
-}
-
 // ShardOf returns the shard of a key, among n.
 func ShardOf(key string, n int) shard.ID {
 	h := fnv.New32a()
@@ -84,72 +57,80 @@ func ShardOf(key string, n int) shard.ID {
 	return shard.ID(h.Sum32() % uint32(n))
 }
 
-type request func(ctx context.Context, kv kvpb.ShardKVClient, id uint32, opts ...grpc.CallOption) (*kvpb.Moved, error)
+// Get reads a key, and reports whether it exists.
+func (c *Client) Get(ctx context.Context, key string) (value []byte, found bool, err error) {
+	result, err := c.Do(ctx, ShardOf(key, c.routes.Len()), &kvpb.Txn{ReadFrom: []byte(key), ReadTo: []byte(key + "\x00")})
+	if len(result.GetItems()) == 0 {
+		return nil, false, err
+	}
+	return result.Items[0].Value, true, nil
+}
 
-// call sends a request to the leader of the key's shard, wherever that is, until ctx ends. A write that may have taken effect is not repeated.
-func (c *Client) call(ctx context.Context, key string, write bool, f request) error {
-	id := ShardOf(key, c.shards.Len())
-	last := errors.New("the shard has no leader")
-	pause := firstPause
-	for failed := 0; ctx.Err() == nil; {
-		r := c.shards.Find(id)
-		to := r.Leader.Endpoint
-		if failed > 0 && len(r.Copies) > 0 { // the process of the leader may be gone, and another copy may know the next one before the map does
-			to = r.Copies[failed%len(r.Copies)].Endpoint
+// Put writes a key.
+func (c *Client) Put(ctx context.Context, key string, value []byte) error {
+	_, err := c.Do(ctx, ShardOf(key, c.routes.Len()), &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key), Value: value}}})
+	return err
+}
+
+// Do runs a transaction on a shard. It looks for the leader until ctx ends, but never repeats a write that may have taken effect.
+func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
+	var route client.ShardRoute
+	to, wait, last := "", true, errors.New("no copy serves")
+	for attempt, next := 0, 0; ctx.Err() == nil; attempt++ {
+		if attempt > 3 { // more than a change of leaders needs
+			sleep(ctx, min(time.Duration(attempt)*time.Millisecond, retryPause))
 		}
-		if to == "" {
-			failed = 0
-			pause = c.awaitChange(ctx, r, pause)
-			continue
+		known := route.Epoch
+		if route = c.routes.Find(id); route.Epoch > known {
+			to, wait = route.Leader.Endpoint, true
 		}
-		conn, err := c.conn(to)
-		if err != nil {
-			return err
+		if to == "" && len(route.Copies) > 0 { // another copy may know the leader before the map does
+			to, next = route.Copies[next%len(route.Copies)].Endpoint, next+1
 		}
-		var sent peer.Peer // set when the request was sent
-		moved, err := f(ctx, kvpb.NewShardKVClient(conn), uint32(id), grpc.Peer(&sent))
+		req := &kvpb.DoRequest{Shard: uint32(id), Txn: txn}
+		if wait {
+			req.Epoch = uint64(route.Epoch)
+		}
+		var sent peer.Peer // set once the request has left
+		resp, err := c.send(ctx, to, req, &sent)
+		epoch := shard.Epoch(resp.GetLeader().GetEpoch())
+		if to = resp.GetLeader().GetEndpoint(); epoch > route.Epoch {
+			c.routes.Heal(client.ShardRoute{ID: id, Epoch: epoch, Leader: shard.Member{Endpoint: to}})
+		} else if epoch < route.Epoch {
+			to = ""
+		}
 		switch {
-		case err != nil && write && sent.Addr != nil:
-			return fmt.Errorf("%w: %w", ErrUnknown, err)
+		case resp.GetResult() != nil, status.Code(err) == codes.InvalidArgument:
+			return resp.GetResult(), err
+		case err != nil && writes(txn) && sent.Addr != nil:
+			return nil, fmt.Errorf("shard %d: %w: %w", id, ErrUnknown, err)
 		case err != nil:
 			last = err
-			failed++
-		case moved == nil:
-			return nil
-		case shard.Epoch(moved.Epoch) > r.Epoch && moved.Endpoint != "":
-			c.shards.Heal(client.ShardRoute{ID: id, Epoch: shard.Epoch(moved.Epoch), Leader: shard.Member{Endpoint: moved.Endpoint}})
-			failed = 0
-			continue
-		default:
-			failed = 0
 		}
-		pause = c.awaitChange(ctx, r, pause)
+		wait = err != nil || to != "" // a leader that answers may be about to serve, so do not wait at its followers
 	}
-	return fmt.Errorf("shard %d: %w (%w)", id, last, ctx.Err())
+	return nil, fmt.Errorf("shard %d: %w: %w", id, last, ctx.Err())
 }
 
-// The pause between two attempts grows, because the clients of a lost process must not slow down those that take over.
-const firstPause, maxPause = 2 * time.Millisecond, 50 * time.Millisecond
-
-// awaitChange waits for a new leader, or for a moment: the present one may be about to serve. It returns the next pause.
-func (c *Client) awaitChange(ctx context.Context, r client.ShardRoute, pause time.Duration) time.Duration {
-	ctx, cancel := context.WithTimeout(ctx, pause)
-	defer cancel()
-	if _, err := c.shards.Await(ctx, r.ID, r.Epoch); err == nil {
-		return firstPause
-	}
-	return min(2*pause, maxPause)
-}
-
-func (c *Client) conn(endpoint string) (*grpc.ClientConn, error) {
+func (c *Client) send(ctx context.Context, endpoint string, req *kvpb.DoRequest, sent *peer.Peer) (_ *kvpb.DoResponse, err error) {
 	c.mu.Lock()
-	defer c.mu.Unlock()
-	if conn := c.conns[endpoint]; conn != nil {
-		return conn, nil
+	conn := c.conns[endpoint]
+	if conn == nil && endpoint != "" {
+		if conn, err = dial(endpoint); err == nil {
+			c.conns[endpoint] = conn
+		}
 	}
-	conn, err := dial(endpoint)
-	if err == nil {
-		c.conns[endpoint] = conn
+	c.mu.Unlock()
+	if conn == nil {
+		return nil, err
 	}
-	return conn, err
+	return kvpb.NewShardKVClient(conn).Do(ctx, req, grpc.Peer(sent))
+}
+
+func dial(endpoint string) (*grpc.ClientConn, error) {
+	retry := backoff.Config{BaseDelay: retryPause / 10, Multiplier: 1.6, Jitter: 0.2, MaxDelay: retryPause}
+	return grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy(),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: time.Second}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingInterval, Timeout: pingTimeout}),
+		grpc.WithInitialWindowSize(windowBytes), grpc.WithInitialConnWindowSize(windowBytes))
 }

@@ -1,190 +1,189 @@
 // Package shardkv is a small key-value database whose shards Cairn manages. It shows what a database has to do itself, and no more.
 //
-// Each copy of a shard has a log and a map, both in Pebble. The leader appends a write to its log, the followers copy the log, and a write is applied to the
-// map, and acknowledged, once enough copies have synced it. So the map never contains anything that a later leader could lack. Start reading at leader.go;
-// follower.go has the other side, and storage.go what Cairn calls.
+// Each copy of a shard has a log and a map of items, both in Pebble. The leader appends a write to its log, and the followers fetch it. Once a majority has
+// synced the write, the leader applies and acknowledges it. Start reading at storage.go, which has the methods that Cairn calls; then txn.go for clients, and
+// leader.go and follower.go for replication.
 package shardkv
 
 import (
+	"context"
 	"encoding/binary"
 	"errors"
-	"fmt"
+	"iter"
 	"maps"
+	"math"
+	"net"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/shard"
 )
 
-// DB holds the copies of shards on one node. It implements shard.Storage, and the gRPC service ShardKV.
+// DB holds the copies of shards on one node. It implements shard.Storage and shard.Throttler.
 type DB struct {
 	kvpb.UnimplementedShardKVServer
-	db *pebble.DB
-
-	mu     sync.Mutex
-	copies map[shard.ID]*replica
-	conns  map[string]*grpc.ClientConn
-	closed bool
+	throttle
+	dir    string
+	pebble *pebble.DB
+	server *grpc.Server
+	ctx    context.Context // ends with Close
+	cancel context.CancelFunc
 	wg     sync.WaitGroup
-}
 
-var _ shard.Storage = (*DB)(nil)
+	mu      sync.Mutex
+	copies  map[shard.ID]*replica
+	leaders map[string]*queue // by endpoint, the copies that have to fetch from it
+}
 
 // Open opens a database, and creates it if necessary.
 func Open(dir string) (*DB, error) {
-	p, err := pebble.Open(dir, &pebble.Options{FormatMajorVersion: pebble.FormatNewest, Logger: quiet{}})
+	p, err := pebble.Open(dir, &pebble.Options{FormatMajorVersion: pebble.FormatNewest, Logger: quiet{pebble.DefaultLogger}})
 	if err != nil {
 		return nil, err
 	}
-	d := &DB{db: p, copies: make(map[shard.ID]*replica), conns: make(map[string]*grpc.ClientConn)}
-	it, err := p.NewIter(nil)
-	if err != nil {
-		return nil, errors.Join(err, p.Close())
-	}
-	for ok := it.First(); ok; ok = it.SeekGE(binary.BigEndian.AppendUint32(nil, binary.BigEndian.Uint32(it.Key())+1)) {
-		id := shard.ID(binary.BigEndian.Uint32(it.Key()))
-		if d.copies[id], err = d.load(id); err != nil {
-			return nil, errors.Join(fmt.Errorf("shard %d: %w", id, err), it.Close(), p.Close())
-		}
-	}
-	return d, it.Close()
-}
-
-// Close stops all copies and closes the database.
-func (d *DB) Close() error {
-	d.mu.Lock()
-	d.closed = true
-	copies := maps.Clone(d.copies)
-	for _, c := range d.conns {
-		_ = c.Close() // nothing is left to send
-	}
-	d.mu.Unlock()
-	for _, r := range copies {
-		r.mu.Lock()
-		r.stop()
+	d := &DB{dir: dir, pebble: p, copies: map[shard.ID]*replica{}, leaders: map[string]*queue{}, throttle: throttle{rate: math.MaxInt64}}
+	d.ctx, d.cancel = context.WithCancel(context.Background())
+	d.server = grpc.NewServer(grpc.WaitForHandlers(true), grpc.NumStreamWorkers(streamWorkers), grpc.InitialWindowSize(windowBytes),
+		grpc.InitialConnWindowSize(windowBytes), grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: pingInterval / 2}))
+	kvpb.RegisterShardKVServer(d.server, d)
+	for k, v := range scan(p, []byte{kindMeta}, []byte{kindMeta + 1}) {
+		r := d.lock(shard.ID(binary.BigEndian.Uint32(k[1:])), true)
+		must(proto.Unmarshal(v, r.meta))
 		r.mu.Unlock()
 	}
+	return d, nil
+}
+
+// Serve serves clients and other nodes until Close.
+func (d *DB) Serve(l net.Listener) error { return d.server.Serve(l) }
+
+// Close completes the running requests and closes the database. Stop the Cairn node first.
+func (d *DB) Close() error {
+	d.cancel()
+	defer time.AfterFunc(closeTimeout, d.server.Stop).Stop()
+	d.server.GracefulStop()
 	d.wg.Wait()
-	return d.db.Close()
+	return d.pebble.Close()
 }
 
-var errClosed = errors.New("the database is closed")
-
-func (d *DB) isClosed() bool {
+// lock returns the locked copy of a shard. If there is none, it returns an empty one, which the database keeps only if create is set.
+func (d *DB) lock(id shard.ID, create bool) *replica {
 	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.closed
-}
-
-// copy returns the copy of a shard, or nil.
-func (d *DB) copy(id shard.ID) *replica {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.copies[id]
-}
-
-// copyOrNew returns the copy of a shard, and creates an empty one if necessary.
-func (d *DB) copyOrNew(id shard.ID) *replica {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.copies[id] == nil {
-		d.copies[id] = newReplica(d, id)
-	}
-	return d.copies[id]
-}
-
-// conn returns the connection to another node.
-func (d *DB) conn(endpoint string) (*grpc.ClientConn, error) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if c := d.conns[endpoint]; c != nil {
-		return c, nil
-	}
-	if d.closed {
-		return nil, errClosed
-	}
-	c, err := dial(endpoint)
-	if err == nil {
-		d.conns[endpoint] = c
-	}
-	return c, err
-}
-
-// dial connects to a process of the database. A process that was away leads again as soon as it is back, so the pause between attempts must be short.
-func dial(endpoint string) (*grpc.ClientConn, error) {
-	retry := backoff.Config{BaseDelay: 10 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: 100 * time.Millisecond}
-	return grpc.NewClient(endpoint, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: time.Second}))
-}
-
-// sync returns when everything written before the call is on disk. Concurrent calls share one sync.
-func (d *DB) sync() error { return d.db.LogData(nil, pebble.Sync) }
-
-// All keys start with the shard, so that a copy is one span.
-const (
-	kindApplied = 'a'
-	kindData    = 'd' // generation, key
-	kindLog     = 'l' // offset
-	kindMeta    = 'm'
-)
-
-func key(id shard.ID, kind byte, rest ...byte) []byte {
-	return append(append(binary.BigEndian.AppendUint32(nil, uint32(id)), kind), rest...)
-}
-
-func logKey(id shard.ID, offset uint64) []byte {
-	return binary.BigEndian.AppendUint64(key(id, kindLog), offset)
-}
-
-// load reads the copy of a shard.
-func (d *DB) load(id shard.ID) (*replica, error) {
-	r := newReplica(d, id)
-	raw, err := d.get(key(id, kindMeta))
-	if err != nil {
-		return nil, err
-	}
-	if err := proto.Unmarshal(raw, r.meta); err != nil {
-		return nil, err
-	}
-	r.last = r.meta.Start
-	if raw, err = d.get(key(id, kindApplied)); err == nil && len(raw) == 8 {
-		r.applied = binary.BigEndian.Uint64(raw)
-	} else if !errors.Is(err, pebble.ErrNotFound) {
-		return nil, err
-	}
-	r.committed = r.applied
-	it, err := d.db.NewIter(&pebble.IterOptions{LowerBound: key(id, kindLog), UpperBound: key(id, kindLog+1)})
-	if err != nil {
-		return nil, err
-	}
-	if it.Last() {
-		rec := &kvpb.Record{}
-		if err = proto.Unmarshal(it.Value(), rec); err == nil {
-			r.last = &kvpb.Position{Epoch: rec.Epoch, Offset: rec.Offset}
+	r := d.copies[id]
+	if r == nil {
+		r = &replica{db: d, id: id, meta: emptyMeta(), changed: make(chan struct{}), followers: map[uint64]*follower{}}
+		if create {
+			d.copies[id] = r
 		}
 	}
-	return r, errors.Join(err, it.Close())
+	d.mu.Unlock()
+	r.mu.Lock()
+	return r
 }
 
-func (d *DB) get(key []byte) ([]byte, error) {
-	v, closer, err := d.db.Get(key)
-	if err != nil {
-		return nil, err
+// locked yields the given copies, or all, each while it is locked.
+func (d *DB) locked(ids ...shard.ID) iter.Seq[*replica] {
+	if len(ids) == 0 {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		ids = slices.Collect(maps.Keys(d.copies))
 	}
-	out := append([]byte{}, v...)
-	return out, closer.Close()
+	return func(yield func(*replica) bool) {
+		for i, more := 0, true; more && i < len(ids); i++ {
+			r := d.lock(ids[i], false)
+			more = yield(r)
+			r.mu.Unlock()
+		}
+	}
 }
 
-// quiet discards Pebble's log.
-type quiet struct{}
+// sync returns when all earlier writes are on disk. Concurrent calls share one sync.
+func (d *DB) sync() { must(d.pebble.LogData(nil, pebble.Sync)) }
 
-func (quiet) Infof(string, ...any)              {}
-func (quiet) Errorf(string, ...any)             {}
-func (quiet) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
+// A key in Pebble starts with its kind and its shard.
+const (
+	kindItems = 0 // and 1, see Meta.Slot
+	kindLog   = 2
+	kindMeta  = 3
+)
+
+func key(kind uint32, id shard.ID, rest ...byte) []byte {
+	return append(binary.BigEndian.AppendUint32([]byte{byte(kind)}, uint32(id)), rest...)
+}
+
+// get decodes the value of a key into m, and reports whether the key exists.
+func get(from pebble.Reader, key []byte, m proto.Message) bool {
+	v, closer, err := from.Get(key)
+	if errors.Is(err, pebble.ErrNotFound) {
+		return false
+	}
+	must(err)
+	must(errors.Join(proto.Unmarshal(v, m), closer.Close()))
+	return true
+}
+
+// scan yields the keys in [low, high) with their values. Both are valid until the next iteration.
+func scan(from pebble.Reader, low, high []byte) iter.Seq2[[]byte, []byte] {
+	return func(yield func(k, v []byte) bool) {
+		it, err := from.NewIter(&pebble.IterOptions{LowerBound: low, UpperBound: high})
+		must(err)
+		for ok := it.First(); ok && yield(it.Key(), it.Value()); {
+			ok = it.Next()
+		}
+		must(it.Close())
+	}
+}
+
+func encode(m proto.Message) []byte {
+	raw, err := proto.Marshal(m)
+	must(err)
+	return raw
+}
+
+// must ends the process after an error of the local disk, as Pebble does. Other nodes take over its shards.
+func must(err error) {
+	if err != nil {
+		panic("shardkv: local storage failed: " + err.Error())
+	}
+}
+
+type quiet struct{ pebble.Logger }
+
+func (quiet) Infof(string, ...any) {}
+
+// queue is a set of shards that have something to send on a stream.
+type queue struct {
+	ready chan struct{} // has an element if ids is not empty
+	mu    sync.Mutex
+	ids   map[shard.ID]bool
+}
+
+func newQueue() *queue { return &queue{ready: make(chan struct{}, 1), ids: map[shard.ID]bool{}} }
+
+func (q *queue) add(id shard.ID) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if len(q.ids) == 0 {
+		q.ready <- struct{}{}
+	}
+	q.ids[id] = true
+}
+
+// take waits until the queue has shards, and removes them all. It returns nil when ctx ends.
+func (q *queue) take(ctx context.Context) (ids []shard.ID) {
+	select {
+	case <-q.ready:
+		q.mu.Lock()
+		defer q.mu.Unlock()
+		ids, q.ids = slices.Collect(maps.Keys(q.ids)), map[shard.ID]bool{}
+	case <-ctx.Done():
+	}
+	return ids
+}

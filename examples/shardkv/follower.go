@@ -2,166 +2,155 @@ package shardkv
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"hash/crc32"
-	"time"
+	"os"
+	"path/filepath"
 
-	"github.com/cockroachdb/pebble/v2"
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
-
-	"encoding/binary"
-	"errors"
 
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/shard"
 )
 
-// follow copies the leader's log until ctx ends.
-func (r *replica) follow(ctx context.Context, order shard.Copy) {
-	for pause := retryPause; ctx.Err() == nil; pause = min(2*pause, time.Second) {
-		start := time.Now()
-		_ = r.followOnce(ctx, order) // the leader may be gone, or not lead yet: try again, until Cairn names another one
-		if time.Since(start) > time.Second {
-			pause = retryPause
+// queueFor returns the queue of the copies that fetch from an endpoint. They share one stream, and their syncs.
+func (d *DB) queueFor(endpoint string) *queue {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.leaders[endpoint] == nil {
+		q := newQueue()
+		d.leaders[endpoint] = q
+		d.wg.Go(func() {
+			for q.take(d.ctx) != nil {
+				_ = d.fetchFrom(endpoint, q) // the leader may be down: retry while any copy follows it
+				d.enqueueFollowers(q)
+				sleep(d.ctx, retryPause)
+			}
+		})
+	}
+	return d.leaders[endpoint]
+}
+
+func (d *DB) enqueueFollowers(q *queue) {
+	for r := range d.locked() {
+		if r.source == q {
+			q.add(r.id)
 		}
-		again := time.NewTimer(pause)
-		select {
-		case <-again.C:
-		case <-ctx.Done():
-		}
-		again.Stop()
 	}
 }
 
-func (r *replica) followOnce(ctx context.Context, order shard.Copy) error {
-	conn, err := r.db.conn(order.Leader.Endpoint)
+// fetchFrom sends fetches until the stream breaks.
+func (d *DB) fetchFrom(endpoint string, q *queue) error {
+	conn, err := dial(endpoint)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithCancel(ctx)
+	defer conn.Close()
+	ctx, cancel := context.WithCancel(d.ctx)
 	defer cancel()
-	stream, err := kvpb.NewShardKVClient(conn).Replicate(ctx)
+	rpc, err := kvpb.NewShardKVClient(conn).Replicate(ctx)
 	if err != nil {
 		return err
 	}
-	position := func() error {
-		r.mu.Lock()
-		last := r.last
-		r.mu.Unlock()
-		return stream.Send(&kvpb.ReplicateRequest{Shard: uint32(r.id), Replica: order.Replica, Epoch: uint64(order.Epoch), Last: last})
-	}
-	if err := position(); err != nil {
-		return err
-	}
-	for {
-		resp, err := stream.Recv()
-		if err != nil {
-			return err
+	d.wg.Go(func() {
+		defer cancel()
+		for resp, err := rpc.Recv(); err == nil; resp, err = rpc.Recv() {
+			for _, b := range resp.Batches {
+				d.onBatch(conn, b)
+			}
 		}
-		if err := r.receive(order, resp, stream, position); err != nil {
-			return err
+	})
+	d.enqueueFollowers(q)
+	for ids := q.take(ctx); ids != nil; ids = q.take(ctx) {
+		req, unsynced := &kvpb.ReplicateRequest{}, false
+		for r := range d.locked(ids...) {
+			if r.source == q && r.stopCopy == nil {
+				req.Fetches, unsynced = append(req.Fetches, r.fetch()), unsynced || r.unsynced
+			}
 		}
-	}
-}
-
-type replicateStream = grpc.BidiStreamingClient[kvpb.ReplicateRequest, kvpb.ReplicateResponse]
-
-// receive handles a message of the leader. It changes nothing if the copy has accepted a later epoch meanwhile.
-func (r *replica) receive(order shard.Copy, resp *kvpb.ReplicateResponse, stream replicateStream, position func() error) error {
-	r.mu.Lock()
-	if r.meta.Epoch != uint64(order.Epoch) {
-		r.mu.Unlock()
-		return fmt.Errorf("epoch %d is over", order.Epoch)
-	}
-	var err error
-	switch {
-	case resp.Leader != nil:
-		if r.meta.Lost && r.meta.Floor == nil {
-			err = r.save(func(m *kvpb.Meta) { m.Floor = resp.Leader })
+		if unsynced {
+			d.sync() // a fetch is an acknowledgement
 		}
-	case resp.Truncate != nil:
-		err = r.truncate(resp.Truncate.Offset)
-	case resp.Snapshot != nil:
-		err = r.install(resp.Snapshot)
-	case len(resp.Records) > 0:
-		err = r.appendCopied(resp.Records)
-	}
-	synced := r.last.GetOffset()
-	r.mu.Unlock()
-	if err != nil {
-		return err
-	}
-	if resp.Truncate != nil {
-		return position()
-	}
-	if len(resp.Records) > 0 || resp.Snapshot.GetEnd() != nil {
-		if err := r.db.sync(); err != nil {
-			return err
-		}
-		if err := stream.Send(&kvpb.ReplicateRequest{Synced: synced}); err != nil {
+		if err := rpc.Send(req); err != nil {
 			return err
 		}
 	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.meta.Epoch != uint64(order.Epoch) {
-		return nil
-	}
-	r.committed = max(r.committed, resp.Committed)
-	if r.meta.Lost && r.meta.Floor != nil && r.last.Offset >= r.meta.Floor.Offset {
-		if err := r.save(func(m *kvpb.Meta) { m.Lost, m.Floor = false, nil }); err != nil {
-			return err
-		}
-	}
-	return r.apply()
-}
-
-func (r *replica) appendCopied(records []*kvpb.Record) error {
-	for i, rec := range records {
-		if rec.Offset != r.last.GetOffset()+uint64(i)+1 || rec.Checksum != crc32.Checksum(rec.Command, castagnoli) {
-			return fmt.Errorf("record %d is damaged, or not the next one", rec.Offset)
-		}
-	}
-	return r.append(records...)
-}
-
-// install writes a part of a snapshot beside the present data, which it replaces with the last part.
-func (r *replica) install(s *kvpb.Snapshot) error {
-	next := byte(r.meta.Generation) ^ 1
-	b := r.db.db.NewBatch()
-	fail := func(err error) error { return errors.Join(err, b.Close()) }
-	if s.First { // an earlier snapshot may have been interrupted
-		if err := b.DeleteRange(key(r.id, kindData, next), key(r.id, kindData, next+1), nil); err != nil {
-			return fail(err)
-		}
-	}
-	for _, p := range s.Pairs {
-		if err := b.Set(append(key(r.id, kindData, next), p.Key...), p.Value, nil); err != nil {
-			return fail(err)
-		}
-	}
-	if s.End == nil {
-		return b.Commit(pebble.NoSync)
-	}
-	meta := proto.CloneOf(r.meta)
-	meta.Generation, meta.Start = uint32(next), s.End
-	raw, err := proto.Marshal(meta)
-	if err != nil {
-		return fail(err)
-	}
-	old := key(r.id, kindData, next^1)
-	for _, err := range []error{
-		b.DeleteRange(old, key(r.id, kindData, next^1+1), nil), b.DeleteRange(key(r.id, kindLog), key(r.id, kindLog+1), nil),
-		b.Set(key(r.id, kindMeta), raw, nil), b.Set(key(r.id, kindApplied), binary.BigEndian.AppendUint64(nil, s.End.Offset), nil),
-	} {
-		if err != nil {
-			return fail(err)
-		}
-	}
-	if err := b.Commit(pebble.Sync); err != nil {
-		return err
-	}
-	r.meta, r.last, r.tail, r.applied, r.committed = meta, s.End, nil, s.End.Offset, s.End.Offset
 	return nil
+}
+
+func (r *replica) fetch() *kvpb.Fetch {
+	return &kvpb.Fetch{Shard: uint32(r.id), Epoch: r.meta.Epoch, Replica: r.goal.Replica, Last: r.meta.Last, Lost: r.meta.Lost}
+}
+
+func (d *DB) onBatch(conn *grpc.ClientConn, b *kvpb.Batch) {
+	r := d.lock(shard.ID(b.Fetch.GetShard()), false)
+	defer r.mu.Unlock()
+	if r.source == nil || r.stopCopy != nil || !proto.Equal(b.Fetch, r.fetch()) {
+		return // the copy was fenced or dropped, or has moved on since this fetch
+	}
+	if r.heard = b.End; r.meta.Lost && r.meta.Floor == nil {
+		r.meta.Floor = b.End
+	}
+	r.source.add(r.id)
+	switch {
+	case b.Truncate != nil && *b.Truncate < r.meta.Committed:
+		r.fail(fmt.Errorf("the leader lacks the committed record %d", r.meta.Committed))
+	case b.Snapshot, b.Truncate != nil && *b.Truncate < r.meta.Applied:
+		if b.Truncate != nil || r.meta.Applied > r.meta.Committed {
+			r.setTailAside(r.meta.Committed)
+		}
+		r.startCopy(conn)
+	case b.Truncate != nil:
+		r.setTailAside(*b.Truncate)
+		r.meta.Last = r.positionAt(*b.Truncate) // new records overwrite the rest
+		r.persist()
+	default:
+		r.appendFetched(b)
+	}
+}
+
+func (r *replica) appendFetched(b *kvpb.Batch) {
+	for _, rec := range b.Records {
+		if rec.Checksum != crc32.ChecksumIEEE(rec.Txn) {
+			r.fail(errChecksum)
+			return
+		}
+	}
+	r.append(b.Records...)
+	if last, floor := r.meta.Last, r.meta.Floor; r.meta.Lost && (last.Epoch > floor.Epoch || last.Epoch == floor.Epoch && last.Offset >= floor.Offset) {
+		r.meta.Lost, r.meta.Floor = false, nil
+		r.persist()
+	}
+	r.meta.Committed = max(r.meta.Committed, min(b.Committed, r.meta.Last.Offset))
+	r.apply(r.meta.Committed)
+}
+
+var errChecksum = errors.New("checksum mismatch in data from the leader")
+
+// fail stops following, and reports the reason to Cairn.
+func (r *replica) fail(err error) {
+	r.stop()
+	r.failure = err.Error()
+	r.notify()
+}
+
+// setTailAside saves the transactions after an offset to a file, if a leader may have acknowledged them alone.
+func (r *replica) setTailAside(offset uint64) {
+	offset = max(offset, r.meta.Start.Offset)
+	if !r.goal.Async || offset >= r.meta.Last.Offset {
+		return
+	}
+	f, err := os.Create(filepath.Join(r.db.dir, fmt.Sprintf("set-aside-%d-%d-%d.json", r.id, r.meta.Last.Epoch, r.meta.Last.Offset)))
+	must(err)
+	for at, txn := offset+1, (&kvpb.Txn{}); at <= r.meta.Last.Offset; at++ {
+		must(proto.Unmarshal(r.record(at).Txn, txn))
+		_, err = fmt.Fprintln(f, protojson.Format(txn))
+		must(err)
+	}
+	must(errors.Join(f.Sync(), f.Close()))
+	r.setAside = fmt.Sprintf("records %d to %d are in %s", offset+1, r.meta.Last.Offset, f.Name())
+	r.notify()
 }

@@ -20,7 +20,6 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
-	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -29,7 +28,6 @@ type process struct {
 	dir, cairn, endpoint string
 	join                 []string
 	db                   *shardkv.DB
-	server               *grpc.Server
 	node                 *cairn.Node
 }
 
@@ -41,9 +39,7 @@ func (p *process) start(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	p.server = grpc.NewServer()
-	kvpb.RegisterShardKVServer(p.server, p.db)
-	go func() { _ = p.server.Serve(l) }()
+	go func() { _ = p.db.Serve(l) }()
 	log := slog.New(slog.DiscardHandler)
 	if testing.Verbose() {
 		log = slog.New(slog.NewTextHandler(os.Stderr, nil)).With("node", p.endpoint)
@@ -64,9 +60,6 @@ func (p *process) stop(t *testing.T) {
 	if err := p.node.Stop(ctx); err != nil {
 		t.Error(err)
 	}
-	cut := time.AfterFunc(time.Second, p.server.Stop) // the streams of followers do not end by themselves
-	p.server.GracefulStop()
-	cut.Stop()
 	if err := p.db.Close(); err != nil {
 		t.Error(err)
 	}

@@ -4,184 +4,147 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 	"github.com/cairndb/cairn/shard"
 )
 
-// This file implements shard.Storage, which Cairn calls.
+var errNotLeader = errors.New("the copy does not lead at this epoch")
 
 // Fence implements shard.Storage.
 func (d *DB) Fence(_ context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
-	r := d.copyOrNew(id)
-	r.mu.Lock()
+	r := d.lock(id, true)
 	defer r.mu.Unlock()
-	if err := r.accept(e, nil); err != nil {
+	if err := r.accept(e); err != nil {
 		return shard.Held{}, err
 	}
-	return r.held()
-}
-
-func (r *replica) held() (shard.Held, error) {
-	switch {
-	case !r.meta.Exists:
-		return shard.Held{Missing: true}, nil
-	case r.meta.Lost && r.meta.Floor == nil:
+	r.persist()
+	if r.meta.Lost && r.meta.Floor == nil {
 		return shard.Held{}, errors.New("the copy was lost, and has not reached a leader yet")
-	case r.meta.Lost:
-		return shard.Held{Position: position(r.meta.Floor)}, nil
 	}
-	return shard.Held{Position: position(r.last), Whole: true}, nil
-}
-
-func position(p *kvpb.Position) shard.Position {
-	return shard.Position{Epoch: shard.Epoch(p.GetEpoch()), Offset: p.GetOffset()}
+	return r.held(), nil
 }
 
 // Follow implements shard.Storage.
 func (d *DB) Follow(_ context.Context, c shard.Copy) error {
-	r := d.copyOrNew(c.ID)
-	r.mu.Lock()
+	r := d.lock(c.ID, true)
 	defer r.mu.Unlock()
-	if d.isClosed() {
-		return errClosed
-	}
-	err := r.accept(c.Epoch, func(m *kvpb.Meta) {
-		if !m.Exists {
-			m.Exists, m.Lost = true, c.Lost
+	if !r.meta.Exists {
+		if disk, err := vfs.Default.GetDiskUsage(d.dir); err == nil && disk.AvailBytes < minFreeBytes {
+			return fmt.Errorf("disk full: %d bytes are free", disk.AvailBytes)
 		}
-	})
-	if err != nil {
+	}
+	if err := r.accept(c.Epoch); err != nil {
 		return err
 	}
-	r.stop()
-	ctx, cancel := context.WithCancel(context.Background())
-	r.cancel, r.known = cancel, &kvpb.Moved{Epoch: uint64(c.Epoch), Endpoint: c.Leader.Endpoint}
-	d.wg.Go(func() { r.follow(ctx, c) })
+	r.meta.Exists, r.meta.Lost = true, r.meta.Lost || c.Lost
+	r.persist()
+	r.goal, r.source, r.route = c, d.queueFor(c.Leader.Endpoint), &kvpb.Route{Epoch: uint64(c.Epoch), Endpoint: c.Leader.Endpoint}
+	r.source.add(r.id)
+	r.wake()
 	return nil
 }
 
 // Lead implements shard.Storage.
 func (d *DB) Lead(ctx context.Context, c shard.Copy) error {
-	r := d.copyOrNew(c.ID)
-	r.mu.Lock()
+	r := d.lock(c.ID, true)
 	defer r.mu.Unlock()
-	if err := r.accept(c.Epoch, func(m *kvpb.Meta) { m.Exists = true }); err != nil {
+	if err := r.accept(c.Epoch); err != nil {
 		return err
 	}
+	r.goal, r.route, r.meta.Exists = c, nil, true
+	if r.leader == nil {
+		r.append(&kvpb.Record{Epoch: r.meta.Epoch})
+		r.persist()
+		r.leader = &leader{first: r.meta.Last.Offset, synced: r.meta.Last.Offset, writes: map[uint64]chan *kvpb.Result{}}
+	}
 	l := r.leader
-	if l == nil || l.order.Epoch != c.Epoch {
-		r.stop()
-		l = &leader{synced: make(map[uint64]uint64), streams: make(map[uint64]int), waiting: make(map[uint64]chan bool)}
-		r.leader = l
-	}
-	l.order = c
-	if l.first == 0 {
-		offset, err := r.appendOwn(nil)
-		if err != nil {
-			return err
-		}
-		l.first = offset
-	}
-	r.mu.Unlock()
-	err := r.syncOwn(l, l.first)
-	r.mu.Lock()
-	if err == nil {
-		err = r.await(ctx, l, func() bool { return r.applied >= l.first })
-	}
+	r.advance()
+	r.feedFollowers()
+	err := r.await(ctx, func() bool { return r.majority() >= max(l.first, r.meta.Committed) })
 	l.open = err == nil
+	r.wake()
 	return err
 }
 
 // Confirm implements shard.Storage.
 func (d *DB) Confirm(ctx context.Context, c shard.Copy) error {
-	r := d.copyOrNew(c.ID)
-	r.mu.Lock()
+	r := d.lock(c.ID, false)
 	defer r.mu.Unlock()
-	l := r.leader
-	if l == nil || l.order.Epoch != c.Epoch {
-		return fmt.Errorf("shard %d does not lead at epoch %d", c.ID, c.Epoch)
+	if !r.leadsAt(uint64(c.Epoch)) {
+		return errNotLeader
 	}
-	c.Leads = l.order.Leads
-	l.order = c
-	acknowledged := r.committed
-	return r.await(ctx, l, func() bool {
-		return l.order.Committed(func(m shard.Member) uint64 { return l.synced[m.Replica] }) >= acknowledged
-	})
+	if c.Generation >= r.goal.Generation { // a cancelled call may arrive late
+		r.goal.Members, r.goal.Generation = c.Members, c.Generation
+	}
+	r.advance() // the new members may have more than the old ones
+	acknowledged := r.meta.Applied
+	return r.await(ctx, func() bool { return r.majority() >= acknowledged })
 }
 
-// Yield implements shard.Storage. Writes that were accepted before are completed.
+// Yield implements shard.Storage. It completes the writes that are in the log.
 func (d *DB) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
-	r := d.copyOrNew(id)
-	r.mu.Lock()
+	r := d.lock(id, false)
 	defer r.mu.Unlock()
-	l := r.leader
-	if l == nil || l.order.Epoch != e {
-		return shard.Position{}, fmt.Errorf("shard %d does not lead at epoch %d", id, e)
+	if !r.leadsAt(uint64(e)) {
+		return shard.Position{}, errNotLeader
 	}
-	l.open = false
-	if err := r.await(ctx, l, func() bool { return l.synced[to.Replica] >= r.last.Offset && r.applied == r.last.Offset }); err != nil {
+	r.leader.open = false
+	if err := r.await(ctx, func() bool { return min(r.synced(to), r.meta.Applied) == r.meta.Last.Offset }); err != nil {
 		return shard.Position{}, err
 	}
-	return position(r.last), nil
+	r.route = &kvpb.Route{Epoch: uint64(e), Endpoint: to.Endpoint} // clients wait at the successor
+	r.wake()
+	return position(r.meta.Last), nil
 }
 
 // Drop implements shard.Storage.
 func (d *DB) Drop(_ context.Context, id shard.ID) error {
-	r := d.copy(id)
-	if r == nil {
-		return nil
-	}
-	r.mu.Lock()
+	r := d.lock(id, true)
 	defer r.mu.Unlock()
 	r.stop()
-	if err := d.db.DeleteRange(key(id, 0), key(id+1, 0), pebble.Sync); err != nil {
-		return err
-	}
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	delete(d.copies, id)
-	return nil
+	clear(r.followers)
+	r.meta, r.heard = emptyMeta(), nil
+	b := d.pebble.NewBatch()
+	r.erase(b, kindItems, kindItems+1, kindLog, kindMeta)
+	return b.Commit(pebble.Sync)
 }
 
 // Status implements shard.Storage.
-func (d *DB) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, err error) {
-	d.mu.Lock()
-	var copies []*replica
-	for id, r := range d.copies {
-		if len(ids) == 0 || slices.Contains(ids, id) {
-			copies = append(copies, r)
+func (d *DB) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, _ error) {
+	for r := range d.locked(ids...) {
+		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Failure: r.failure, SetAside: r.setAside}
+		for _, m := range r.goal.Members {
+			if r.leader != nil && m.Replica != r.goal.Replica {
+				f, lacks := r.followers[m.Replica], 1-float64(r.synced(m))/float64(r.meta.Last.Offset)
+				caughtUp := f != nil && f.caughtUp && (f.sent.IsZero() || time.Since(f.sent) < maxLag)
+				s.Followers = append(s.Followers, shard.Follower{Replica: m.Replica, CaughtUp: caughtUp, BytesLeft: int64(lacks * float64(s.Bytes))})
+			}
 		}
-	}
-	d.mu.Unlock()
-	for _, r := range copies {
-		s, err := r.status()
-		if err != nil {
-			return nil, err
+		if r.meta.Exists {
+			out = append(out, s)
 		}
-		out = append(out, s)
 	}
 	return out, nil
 }
 
-func (r *replica) status() (shard.Status, error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	var err error
-	if r.last.Offset != r.measured {
-		r.measured = r.last.Offset
-		r.bytes, err = r.db.db.EstimateDiskUsage(key(r.id, 0), key(r.id+1, 0))
+func (r *replica) held() shard.Held {
+	if r.meta.Lost {
+		return shard.Held{Position: position(r.meta.Floor)}
 	}
-	s := shard.Status{ID: r.id, Bytes: int64(r.bytes)}
-	s.Held, _ = r.held() // a lost copy has no position yet
-	if l := r.leader; l != nil {
-		for _, m := range l.order.Members {
-			left := r.last.Offset - min(l.synced[m.Replica], r.last.Offset)
-			s.Followers = append(s.Followers, shard.Follower{Replica: m.Replica, CaughtUp: l.streams[m.Replica] > 0 && left < tailKeep, BytesLeft: int64(left) * 256})
+	return shard.Held{Position: position(r.meta.Last), Whole: r.meta.Exists, Missing: !r.meta.Exists, Heard: position(r.heard)}
+}
+
+// await waits until done returns true. It fails if the copy stops leading.
+func (r *replica) await(ctx context.Context, done func() bool) error {
+	for l := r.leader; r.leader == l; r.wait(ctx) {
+		if ctx.Err() != nil || done() {
+			return ctx.Err()
 		}
 	}
-	return s, err
+	return errNotLeader
 }

@@ -1,0 +1,99 @@
+package shardkv
+
+import (
+	"context"
+	"hash/crc32"
+	"log/slog"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/examples/shardkv/kvpb"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Snapshot implements kvpb.ShardKVServer. It does not throttle voters, because writes may be waiting for them.
+func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer) error {
+	r := d.lock(shard.ID(req.Fetch.GetShard()), false)
+	if !r.leadsAt(req.Fetch.GetEpoch()) {
+		r.mu.Unlock()
+		return errNotLeader
+	}
+	snap, kind := d.pebble.NewSnapshot(), kindItems+r.meta.Slot
+	defer snap.Close()
+	meta := &kvpb.Meta{Last: r.positionAt(r.meta.Applied), Committed: r.meta.Committed, Bytes: r.meta.Bytes}
+	votes := slices.ContainsFunc(r.goal.Members, func(m shard.Member) bool { return m.Voter && m.Replica == req.Fetch.Replica })
+	r.mu.Unlock()
+	part, size := &kvpb.SnapshotResponse{Throttled: !votes}, 0
+	for _, v := range scan(snap, key(kind, r.id), key(kind, r.id+1)) {
+		part.Items, part.Checksum = append(part.Items, slices.Clone(v)), crc32.Update(part.Checksum, crc32.IEEETable, v)
+		if size += len(v); size > batchBytes {
+			d.admit(rpc.Context(), part)
+			if err := rpc.Send(part); err != nil {
+				return err
+			}
+			part, size = &kvpb.SnapshotResponse{Throttled: !votes, Checksum: part.Checksum}, 0
+		}
+	}
+	part.Meta = meta
+	d.admit(rpc.Context(), part)
+	return rpc.Send(part)
+}
+
+// startCopy receives a snapshot in the background, and then fetches again.
+func (r *replica) startCopy(conn *grpc.ClientConn) {
+	ctx, cancel := context.WithCancel(r.db.ctx)
+	r.stopCopy = cancel
+	b, req := r.db.pebble.NewBatch(), &kvpb.SnapshotRequest{Fetch: r.fetch()}
+	r.erase(b, kindItems+1-r.meta.Slot) // an earlier snapshot may have failed halfway
+	r.write(b)
+	r.db.wg.Go(func() {
+		defer cancel()
+		slog.Info("copy started", "shard", r.id)
+		rpc, err := kvpb.NewShardKVClient(conn).Snapshot(ctx, req)
+		for part := (&kvpb.SnapshotResponse{}); err == nil && part.Meta == nil; {
+			sum := part.Checksum
+			if part, err = rpc.Recv(); err == nil {
+				r.db.admit(ctx, part)
+				err = r.install(ctx, part, sum)
+			}
+		}
+		if slog.Info("copy ended", "shard", r.id, "error", err); err != nil {
+			sleep(ctx, retryPause)
+		}
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		if ctx.Err() == nil {
+			r.stopCopy = nil
+			r.source.add(r.id)
+		}
+	})
+}
+
+// install locks the copy, and writes a part of a snapshot beside the present items. The last part replaces them. sum is the checksum of the earlier parts.
+func (r *replica) install(ctx context.Context, part *kvpb.SnapshotResponse, sum uint32) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if ctx.Err() != nil { // the copy was fenced or dropped
+		return ctx.Err()
+	}
+	for _, v := range part.Items {
+		sum = crc32.Update(sum, crc32.IEEETable, v)
+	}
+	if sum != part.Checksum {
+		r.fail(errChecksum)
+		return errChecksum
+	}
+	b, m, item := r.db.pebble.NewBatch(), r.meta, &kvpb.Item{}
+	for _, v := range part.Items {
+		must(proto.Unmarshal(v, item))
+		must(b.Set(key(kindItems+1-m.Slot, r.id, item.Key...), v, nil))
+	}
+	if end := part.Meta; end != nil {
+		r.erase(b, kindItems+m.Slot, kindLog)
+		m.Slot, m.Start, m.Last, m.Applied, m.Committed, m.Bytes = 1-m.Slot, end.Last, end.Last, end.Last.Offset, end.Committed, end.Bytes
+	}
+	r.write(b)
+	return nil
+}

@@ -1,0 +1,67 @@
+package shardkv
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/examples/shardkv/kvpb"
+)
+
+// throttle implements shard.Throttler.
+type throttle struct {
+	mu      sync.Mutex
+	samples []time.Duration
+	rate    int64     // bytes per second
+	next    time.Time // when the next part of a snapshot may pass
+}
+
+// Latency returns the 90th percentile.
+func (t *throttle) Latency(context.Context) (high time.Duration, _ error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if slices.Sort(t.samples); len(t.samples) > 0 {
+		high, t.samples = t.samples[len(t.samples)*9/10], t.samples[:0]
+	}
+	return high, nil
+}
+
+// LimitCopying limits the snapshots for new copies.
+func (t *throttle) LimitCopying(_ context.Context, bytesPerSecond int64) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.rate = bytesPerSecond
+	return nil
+}
+
+func (t *throttle) observe(start time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if len(t.samples) < maxSamples {
+		t.samples = append(t.samples, time.Since(start))
+	}
+}
+
+// admit waits until a part of a snapshot may pass, or ctx ends.
+func (t *throttle) admit(ctx context.Context, part *kvpb.SnapshotResponse) {
+	for admitted := !part.Throttled; !admitted && ctx.Err() == nil; {
+		t.mu.Lock()
+		wait := time.Until(t.next)
+		if t.rate == 0 {
+			wait = retryPause
+		} else if wait <= 0 {
+			admitted, t.next = true, time.Now().Add(time.Duration(proto.Size(part))*time.Second/time.Duration(t.rate))
+		}
+		t.mu.Unlock()
+		sleep(ctx, wait)
+	}
+}
+
+func sleep(ctx context.Context, d time.Duration) {
+	ctx, cancel := context.WithTimeout(ctx, d)
+	defer cancel()
+	<-ctx.Done()
+}

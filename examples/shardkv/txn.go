@@ -1,0 +1,153 @@
+package shardkv
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"hash/crc32"
+	"slices"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/examples/shardkv/kvpb"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Do implements kvpb.ShardKVServer.
+func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, err error) {
+	if req.Txn == nil || proto.Size(req.Txn) > maxTxnBytes {
+		return nil, status.Errorf(codes.InvalidArgument, "want a transaction of at most %d bytes", maxTxnBytes)
+	}
+	r := d.lock(shard.ID(req.Shard), false)
+	defer r.mu.Unlock()
+	if !r.awaitServing(ctx, req.Epoch) {
+		return &kvpb.DoResponse{Leader: r.route}, nil
+	}
+	defer d.observe(time.Now())
+	resp := &kvpb.DoResponse{Leader: &kvpb.Route{Epoch: r.meta.Epoch, Endpoint: r.goal.Leader.Endpoint}}
+	if writes(req.Txn) {
+		resp.Result, err = r.propose(ctx, encode(req.Txn))
+		return resp, err
+	}
+	resp.Result = &kvpb.Result{Succeeded: r.holds(d.pebble, req.Txn), Offset: r.meta.Applied, Items: r.read(req.Txn)}
+	if !r.goal.Leads() { // the lease ended during the read, so another copy may have served a write
+		resp.Result = nil
+	}
+	return resp, nil
+}
+
+func writes(t *kvpb.Txn) bool { return len(t.GetPuts())+len(t.GetDeletes()) > 0 }
+
+// awaitServing reports whether the copy may serve. If not, it waits briefly until it may, or has news for a client that knows the given epoch. So clients
+// need not poll during a change of leaders.
+func (r *replica) awaitServing(ctx context.Context, epoch uint64) bool {
+	for start := time.Now(); ; {
+		waited := time.Since(start)
+		pause := maxHold - waited
+		if r.leader != nil && r.leader.open {
+			if r.goal.Leads() {
+				return true
+			}
+			pause = maxHold/500 + waited/2 // no event announces the lease
+		}
+		yielded := r.leader != nil && r.route != nil && r.route.Epoch == epoch
+		if waited >= maxHold || ctx.Err() != nil || r.meta.Epoch == 0 || yielded || r.route.GetEpoch() > epoch {
+			return false
+		}
+		limit, cancel := context.WithTimeout(ctx, pause)
+		r.wait(limit)
+		cancel()
+	}
+}
+
+// propose appends a transaction to the log, and waits for its result. After an error the outcome is unknown.
+func (r *replica) propose(ctx context.Context, txn []byte) (result *kvpb.Result, _ error) {
+	r.append(&kvpb.Record{Epoch: r.meta.Epoch, Txn: txn, Checksum: crc32.ChecksumIEEE(txn)})
+	l, offset, done := r.leader, r.meta.Last.Offset, make(chan *kvpb.Result, 1)
+	l.writes[offset] = done
+	r.feedFollowers()
+	r.mu.Unlock()
+	r.db.sync()
+	r.mu.Lock()
+	if l.synced = max(l.synced, offset); r.leader == l {
+		r.advance()
+	}
+	r.mu.Unlock()
+	select {
+	case result = <-done:
+	case <-ctx.Done():
+	}
+	r.mu.Lock()
+	if result == nil {
+		return nil, errors.New("the copy stopped leading, or the request timed out")
+	}
+	return result, nil
+}
+
+// apply applies the records up to an offset to the items.
+func (r *replica) apply(offset uint64) {
+	for r.meta.Applied < offset {
+		r.meta.Applied++
+		b, txn := r.db.pebble.NewIndexedBatch(), &kvpb.Txn{}
+		must(proto.Unmarshal(r.record(r.meta.Applied).Txn, txn))
+		result := r.execute(b, txn)
+		r.trim(b)
+		r.write(b) // if a crash loses it, the log still has the record
+		if l := r.leader; l != nil && l.writes[result.Offset] != nil {
+			result.Items = r.read(txn)
+			l.writes[result.Offset] <- result
+			delete(l.writes, result.Offset)
+		}
+	}
+}
+
+func (r *replica) execute(b *pebble.Batch, txn *kvpb.Txn) *kvpb.Result {
+	result := &kvpb.Result{Succeeded: r.holds(b, txn), Offset: r.meta.Applied}
+	if !result.Succeeded {
+		return result
+	}
+	for _, put := range txn.Puts {
+		item := &kvpb.Item{Key: put.Key, Created: result.Offset}
+		if !get(b, r.itemKey(put.Key), item) {
+			r.meta.Bytes += int64(len(put.Key))
+		}
+		r.meta.Bytes += int64(len(put.Value) - len(item.Value))
+		item.Value, item.Modified, item.Version = put.Value, result.Offset, item.Version+1
+		must(b.Set(r.itemKey(put.Key), encode(item), nil))
+	}
+	for _, k := range txn.Deletes {
+		if item := (&kvpb.Item{}); get(b, r.itemKey(k), item) {
+			result.Deleted++
+			r.meta.Bytes -= int64(len(k) + len(item.Value))
+			must(b.Delete(r.itemKey(k), nil))
+		}
+	}
+	return result
+}
+
+// holds reports whether all conditions of a transaction hold.
+func (r *replica) holds(from pebble.Reader, txn *kvpb.Txn) bool {
+	return !slices.ContainsFunc(txn.Conditions, func(want *kvpb.Item) bool {
+		item := &kvpb.Item{}
+		if get(from, r.itemKey(want.Key), item); len(want.Value) > 0 {
+			return !bytes.Equal(item.Value, want.Value)
+		}
+		return item.Modified != want.Modified
+	})
+}
+
+func (r *replica) read(txn *kvpb.Txn) (items []*kvpb.Item) {
+	if bytes.Compare(txn.ReadFrom, txn.ReadTo) < 0 {
+		for _, v := range scan(r.db.pebble, r.itemKey(txn.ReadFrom), r.itemKey(txn.ReadTo)) {
+			items = append(items, &kvpb.Item{})
+			must(proto.Unmarshal(v, items[len(items)-1]))
+		}
+	}
+	return items
+}
+
+func (r *replica) itemKey(k []byte) []byte { return key(kindItems+r.meta.Slot, r.id, k...) }
