@@ -21,6 +21,10 @@ const (
 	// because clocks run at different speeds, and to leave time for actions that have just started.
 	defaultSessionTTL = 60 * time.Second
 	leaseMargin       = 10
+	// maxLayouts limits the member lists that a ShardMap remembers in order to share them between shards: all combinations in a cluster of ten nodes.
+	maxLayouts = 4096
+	// shardCacheInterval is the minimum time between two writes of a ShardMap's cache file. An older file only means more changes to fetch.
+	shardCacheInterval = 30 * time.Second
 	// maxResponseBytes limits a response. Use Scan for larger results.
 	maxResponseBytes = 256 << 20
 )

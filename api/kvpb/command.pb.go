@@ -46,6 +46,7 @@ type Command struct {
 	//	*Command_LeaseDetach
 	//	*Command_ChangeReplicas
 	//	*Command_PublishDescriptor
+	//	*Command_PublishDescriptors
 	//	*Command_Split
 	//	*Command_BumpRevision
 	//	*Command_Freeze
@@ -212,6 +213,15 @@ func (x *Command) GetPublishDescriptor() *PublishDescriptor {
 	return nil
 }
 
+func (x *Command) GetPublishDescriptors() *PublishDescriptors {
+	if x != nil {
+		if x, ok := x.Body.(*Command_PublishDescriptors); ok {
+			return x.PublishDescriptors
+		}
+	}
+	return nil
+}
+
 func (x *Command) GetSplit() *Split {
 	if x != nil {
 		if x, ok := x.Body.(*Command_Split); ok {
@@ -359,6 +369,10 @@ type Command_PublishDescriptor struct {
 	PublishDescriptor *PublishDescriptor `protobuf:"bytes,21,opt,name=publish_descriptor,json=publishDescriptor,proto3,oneof"`
 }
 
+type Command_PublishDescriptors struct {
+	PublishDescriptors *PublishDescriptors `protobuf:"bytes,40,opt,name=publish_descriptors,json=publishDescriptors,proto3,oneof"`
+}
+
 type Command_Split struct {
 	Split *Split `protobuf:"bytes,22,opt,name=split,proto3,oneof"`
 }
@@ -424,6 +438,8 @@ func (*Command_LeaseDetach) isCommand_Body() {}
 func (*Command_ChangeReplicas) isCommand_Body() {}
 
 func (*Command_PublishDescriptor) isCommand_Body() {}
+
+func (*Command_PublishDescriptors) isCommand_Body() {}
 
 func (*Command_Split) isCommand_Body() {}
 
@@ -1570,6 +1586,96 @@ func (x *PublishDescriptorResponse) GetCurrent() *metapb.RangeDescriptor {
 	return nil
 }
 
+// PublishDescriptors is a PublishDescriptor for each descriptor, in order. It stops at the first one that this range of the index refuses, and fails if that
+// is the very first.
+type PublishDescriptors struct {
+	state         protoimpl.MessageState    `protogen:"open.v1"`
+	Descriptors   []*metapb.RangeDescriptor `protobuf:"bytes,1,rep,name=descriptors,proto3" json:"descriptors,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PublishDescriptors) Reset() {
+	*x = PublishDescriptors{}
+	mi := &file_api_kvpb_command_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PublishDescriptors) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PublishDescriptors) ProtoMessage() {}
+
+func (x *PublishDescriptors) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PublishDescriptors.ProtoReflect.Descriptor instead.
+func (*PublishDescriptors) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *PublishDescriptors) GetDescriptors() []*metapb.RangeDescriptor {
+	if x != nil {
+		return x.Descriptors
+	}
+	return nil
+}
+
+type PublishDescriptorsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Handled       uint32                 `protobuf:"varint,1,opt,name=handled,proto3" json:"handled,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PublishDescriptorsResponse) Reset() {
+	*x = PublishDescriptorsResponse{}
+	mi := &file_api_kvpb_command_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PublishDescriptorsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PublishDescriptorsResponse) ProtoMessage() {}
+
+func (x *PublishDescriptorsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PublishDescriptorsResponse.ProtoReflect.Descriptor instead.
+func (*PublishDescriptorsResponse) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *PublishDescriptorsResponse) GetHandled() uint32 {
+	if x != nil {
+		return x.Handled
+	}
+	return 0
+}
+
 // UnpublishDescriptor deletes the index entry of a subsumed range, if the entry's generation is older than `generation`.
 type UnpublishDescriptor struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1581,7 +1687,7 @@ type UnpublishDescriptor struct {
 
 func (x *UnpublishDescriptor) Reset() {
 	*x = UnpublishDescriptor{}
-	mi := &file_api_kvpb_command_proto_msgTypes[22]
+	mi := &file_api_kvpb_command_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1593,7 +1699,7 @@ func (x *UnpublishDescriptor) String() string {
 func (*UnpublishDescriptor) ProtoMessage() {}
 
 func (x *UnpublishDescriptor) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[22]
+	mi := &file_api_kvpb_command_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1606,7 +1712,7 @@ func (x *UnpublishDescriptor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnpublishDescriptor.ProtoReflect.Descriptor instead.
 func (*UnpublishDescriptor) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{22}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *UnpublishDescriptor) GetKey() []byte {
@@ -1632,7 +1738,7 @@ type UnpublishDescriptorResponse struct {
 
 func (x *UnpublishDescriptorResponse) Reset() {
 	*x = UnpublishDescriptorResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[23]
+	mi := &file_api_kvpb_command_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1644,7 +1750,7 @@ func (x *UnpublishDescriptorResponse) String() string {
 func (*UnpublishDescriptorResponse) ProtoMessage() {}
 
 func (x *UnpublishDescriptorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[23]
+	mi := &file_api_kvpb_command_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1657,7 +1763,7 @@ func (x *UnpublishDescriptorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnpublishDescriptorResponse.ProtoReflect.Descriptor instead.
 func (*UnpublishDescriptorResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{23}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *UnpublishDescriptorResponse) GetDeleted() bool {
@@ -1676,7 +1782,7 @@ type ChangeReplicasResponse struct {
 
 func (x *ChangeReplicasResponse) Reset() {
 	*x = ChangeReplicasResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[24]
+	mi := &file_api_kvpb_command_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1688,7 +1794,7 @@ func (x *ChangeReplicasResponse) String() string {
 func (*ChangeReplicasResponse) ProtoMessage() {}
 
 func (x *ChangeReplicasResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[24]
+	mi := &file_api_kvpb_command_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1701,7 +1807,7 @@ func (x *ChangeReplicasResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeReplicasResponse.ProtoReflect.Descriptor instead.
 func (*ChangeReplicasResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{24}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ChangeReplicasResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -1722,7 +1828,7 @@ type LeaseGrant struct {
 
 func (x *LeaseGrant) Reset() {
 	*x = LeaseGrant{}
-	mi := &file_api_kvpb_command_proto_msgTypes[25]
+	mi := &file_api_kvpb_command_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1734,7 +1840,7 @@ func (x *LeaseGrant) String() string {
 func (*LeaseGrant) ProtoMessage() {}
 
 func (x *LeaseGrant) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[25]
+	mi := &file_api_kvpb_command_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1747,7 +1853,7 @@ func (x *LeaseGrant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrant.ProtoReflect.Descriptor instead.
 func (*LeaseGrant) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{25}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *LeaseGrant) GetId() int64 {
@@ -1774,7 +1880,7 @@ type LeaseGrantResponse struct {
 
 func (x *LeaseGrantResponse) Reset() {
 	*x = LeaseGrantResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[26]
+	mi := &file_api_kvpb_command_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1786,7 +1892,7 @@ func (x *LeaseGrantResponse) String() string {
 func (*LeaseGrantResponse) ProtoMessage() {}
 
 func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[26]
+	mi := &file_api_kvpb_command_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1799,7 +1905,7 @@ func (x *LeaseGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseGrantResponse.ProtoReflect.Descriptor instead.
 func (*LeaseGrantResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{26}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *LeaseGrantResponse) GetLease() *LeaseRecord {
@@ -1832,7 +1938,7 @@ type LeaseRecord struct {
 
 func (x *LeaseRecord) Reset() {
 	*x = LeaseRecord{}
-	mi := &file_api_kvpb_command_proto_msgTypes[27]
+	mi := &file_api_kvpb_command_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1844,7 +1950,7 @@ func (x *LeaseRecord) String() string {
 func (*LeaseRecord) ProtoMessage() {}
 
 func (x *LeaseRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[27]
+	mi := &file_api_kvpb_command_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1857,7 +1963,7 @@ func (x *LeaseRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRecord.ProtoReflect.Descriptor instead.
 func (*LeaseRecord) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{27}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *LeaseRecord) GetId() int64 {
@@ -1905,7 +2011,7 @@ type LeaseSpan struct {
 
 func (x *LeaseSpan) Reset() {
 	*x = LeaseSpan{}
-	mi := &file_api_kvpb_command_proto_msgTypes[28]
+	mi := &file_api_kvpb_command_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1917,7 +2023,7 @@ func (x *LeaseSpan) String() string {
 func (*LeaseSpan) ProtoMessage() {}
 
 func (x *LeaseSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[28]
+	mi := &file_api_kvpb_command_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1930,7 +2036,7 @@ func (x *LeaseSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseSpan.ProtoReflect.Descriptor instead.
 func (*LeaseSpan) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{28}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *LeaseSpan) GetStart() []byte {
@@ -1958,7 +2064,7 @@ type LeaseAttachment struct {
 
 func (x *LeaseAttachment) Reset() {
 	*x = LeaseAttachment{}
-	mi := &file_api_kvpb_command_proto_msgTypes[29]
+	mi := &file_api_kvpb_command_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1970,7 +2076,7 @@ func (x *LeaseAttachment) String() string {
 func (*LeaseAttachment) ProtoMessage() {}
 
 func (x *LeaseAttachment) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[29]
+	mi := &file_api_kvpb_command_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1983,7 +2089,7 @@ func (x *LeaseAttachment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttachment.ProtoReflect.Descriptor instead.
 func (*LeaseAttachment) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{29}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *LeaseAttachment) GetGrantedRevision() int64 {
@@ -2017,7 +2123,7 @@ type LeaseRevoke struct {
 
 func (x *LeaseRevoke) Reset() {
 	*x = LeaseRevoke{}
-	mi := &file_api_kvpb_command_proto_msgTypes[30]
+	mi := &file_api_kvpb_command_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2029,7 +2135,7 @@ func (x *LeaseRevoke) String() string {
 func (*LeaseRevoke) ProtoMessage() {}
 
 func (x *LeaseRevoke) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[30]
+	mi := &file_api_kvpb_command_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2042,7 +2148,7 @@ func (x *LeaseRevoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevoke.ProtoReflect.Descriptor instead.
 func (*LeaseRevoke) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{30}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *LeaseRevoke) GetId() int64 {
@@ -2085,7 +2191,7 @@ type LeaseRevokeResponse struct {
 
 func (x *LeaseRevokeResponse) Reset() {
 	*x = LeaseRevokeResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[31]
+	mi := &file_api_kvpb_command_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2097,7 +2203,7 @@ func (x *LeaseRevokeResponse) String() string {
 func (*LeaseRevokeResponse) ProtoMessage() {}
 
 func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[31]
+	mi := &file_api_kvpb_command_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2110,7 +2216,7 @@ func (x *LeaseRevokeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRevokeResponse.ProtoReflect.Descriptor instead.
 func (*LeaseRevokeResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{31}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *LeaseRevokeResponse) GetRevision() int64 {
@@ -2152,7 +2258,7 @@ type LeaseAddSpan struct {
 
 func (x *LeaseAddSpan) Reset() {
 	*x = LeaseAddSpan{}
-	mi := &file_api_kvpb_command_proto_msgTypes[32]
+	mi := &file_api_kvpb_command_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2164,7 +2270,7 @@ func (x *LeaseAddSpan) String() string {
 func (*LeaseAddSpan) ProtoMessage() {}
 
 func (x *LeaseAddSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[32]
+	mi := &file_api_kvpb_command_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2177,7 +2283,7 @@ func (x *LeaseAddSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAddSpan.ProtoReflect.Descriptor instead.
 func (*LeaseAddSpan) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{32}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *LeaseAddSpan) GetId() int64 {
@@ -2203,7 +2309,7 @@ type LeaseAddSpanResponse struct {
 
 func (x *LeaseAddSpanResponse) Reset() {
 	*x = LeaseAddSpanResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[33]
+	mi := &file_api_kvpb_command_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2215,7 +2321,7 @@ func (x *LeaseAddSpanResponse) String() string {
 func (*LeaseAddSpanResponse) ProtoMessage() {}
 
 func (x *LeaseAddSpanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[33]
+	mi := &file_api_kvpb_command_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2228,7 +2334,7 @@ func (x *LeaseAddSpanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAddSpanResponse.ProtoReflect.Descriptor instead.
 func (*LeaseAddSpanResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{33}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *LeaseAddSpanResponse) GetLease() *LeaseRecord {
@@ -2253,7 +2359,7 @@ type LeaseAttach struct {
 
 func (x *LeaseAttach) Reset() {
 	*x = LeaseAttach{}
-	mi := &file_api_kvpb_command_proto_msgTypes[34]
+	mi := &file_api_kvpb_command_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2265,7 +2371,7 @@ func (x *LeaseAttach) String() string {
 func (*LeaseAttach) ProtoMessage() {}
 
 func (x *LeaseAttach) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[34]
+	mi := &file_api_kvpb_command_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2278,7 +2384,7 @@ func (x *LeaseAttach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttach.ProtoReflect.Descriptor instead.
 func (*LeaseAttach) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{34}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *LeaseAttach) GetKey() []byte {
@@ -2325,7 +2431,7 @@ type LeaseAttachResponse struct {
 
 func (x *LeaseAttachResponse) Reset() {
 	*x = LeaseAttachResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[35]
+	mi := &file_api_kvpb_command_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2337,7 +2443,7 @@ func (x *LeaseAttachResponse) String() string {
 func (*LeaseAttachResponse) ProtoMessage() {}
 
 func (x *LeaseAttachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[35]
+	mi := &file_api_kvpb_command_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2350,7 +2456,7 @@ func (x *LeaseAttachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseAttachResponse.ProtoReflect.Descriptor instead.
 func (*LeaseAttachResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{35}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *LeaseAttachResponse) GetAttached() bool {
@@ -2373,7 +2479,7 @@ type LeaseDetach struct {
 
 func (x *LeaseDetach) Reset() {
 	*x = LeaseDetach{}
-	mi := &file_api_kvpb_command_proto_msgTypes[36]
+	mi := &file_api_kvpb_command_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2385,7 +2491,7 @@ func (x *LeaseDetach) String() string {
 func (*LeaseDetach) ProtoMessage() {}
 
 func (x *LeaseDetach) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[36]
+	mi := &file_api_kvpb_command_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2398,7 +2504,7 @@ func (x *LeaseDetach) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDetach.ProtoReflect.Descriptor instead.
 func (*LeaseDetach) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{36}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *LeaseDetach) GetKey() []byte {
@@ -2433,7 +2539,7 @@ type LeaseDetachResponse struct {
 
 func (x *LeaseDetachResponse) Reset() {
 	*x = LeaseDetachResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[37]
+	mi := &file_api_kvpb_command_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2445,7 +2551,7 @@ func (x *LeaseDetachResponse) String() string {
 func (*LeaseDetachResponse) ProtoMessage() {}
 
 func (x *LeaseDetachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[37]
+	mi := &file_api_kvpb_command_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2458,7 +2564,7 @@ func (x *LeaseDetachResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseDetachResponse.ProtoReflect.Descriptor instead.
 func (*LeaseDetachResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{37}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *LeaseDetachResponse) GetRevision() int64 {
@@ -2492,7 +2598,7 @@ type SetShardLeader struct {
 
 func (x *SetShardLeader) Reset() {
 	*x = SetShardLeader{}
-	mi := &file_api_kvpb_command_proto_msgTypes[38]
+	mi := &file_api_kvpb_command_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2504,7 +2610,7 @@ func (x *SetShardLeader) String() string {
 func (*SetShardLeader) ProtoMessage() {}
 
 func (x *SetShardLeader) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[38]
+	mi := &file_api_kvpb_command_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2517,7 +2623,7 @@ func (x *SetShardLeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardLeader.ProtoReflect.Descriptor instead.
 func (*SetShardLeader) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{38}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *SetShardLeader) GetLeader() *metapb.ShardLeader {
@@ -2536,7 +2642,7 @@ type SetShardLeaderResponse struct {
 
 func (x *SetShardLeaderResponse) Reset() {
 	*x = SetShardLeaderResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[39]
+	mi := &file_api_kvpb_command_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2548,7 +2654,7 @@ func (x *SetShardLeaderResponse) String() string {
 func (*SetShardLeaderResponse) ProtoMessage() {}
 
 func (x *SetShardLeaderResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[39]
+	mi := &file_api_kvpb_command_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2561,7 +2667,7 @@ func (x *SetShardLeaderResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetShardLeaderResponse.ProtoReflect.Descriptor instead.
 func (*SetShardLeaderResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{39}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *SetShardLeaderResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -2582,7 +2688,7 @@ type ChangeShard struct {
 
 func (x *ChangeShard) Reset() {
 	*x = ChangeShard{}
-	mi := &file_api_kvpb_command_proto_msgTypes[40]
+	mi := &file_api_kvpb_command_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2594,7 +2700,7 @@ func (x *ChangeShard) String() string {
 func (*ChangeShard) ProtoMessage() {}
 
 func (x *ChangeShard) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[40]
+	mi := &file_api_kvpb_command_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2607,7 +2713,7 @@ func (x *ChangeShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeShard.ProtoReflect.Descriptor instead.
 func (*ChangeShard) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{40}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ChangeShard) GetPaused() bool {
@@ -2633,7 +2739,7 @@ type ChangeShardResponse struct {
 
 func (x *ChangeShardResponse) Reset() {
 	*x = ChangeShardResponse{}
-	mi := &file_api_kvpb_command_proto_msgTypes[41]
+	mi := &file_api_kvpb_command_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2645,7 +2751,7 @@ func (x *ChangeShardResponse) String() string {
 func (*ChangeShardResponse) ProtoMessage() {}
 
 func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_kvpb_command_proto_msgTypes[41]
+	mi := &file_api_kvpb_command_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2658,7 +2764,7 @@ func (x *ChangeShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeShardResponse.ProtoReflect.Descriptor instead.
 func (*ChangeShardResponse) Descriptor() ([]byte, []int) {
-	return file_api_kvpb_command_proto_rawDescGZIP(), []int{41}
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ChangeShardResponse) GetDescriptor_() *metapb.RangeDescriptor {
@@ -2672,8 +2778,7 @@ var File_api_kvpb_command_proto protoreflect.FileDescriptor
 
 const file_api_kvpb_command_proto_rawDesc = "" +
 	"\n" +
-	"\x16api/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\"\xad\n" +
-	"\n" +
+	"\x16api/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\"\x81\v\n" +
 	"\aCommand\x12\x1d\n" +
 	"\n" +
 	"now_micros\x18\x01 \x01(\x03R\tnowMicros\x12!\n" +
@@ -2692,7 +2797,8 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\flease_attach\x18\x11 \x01(\v2\x18.cairn.kv.v1.LeaseAttachH\x00R\vleaseAttach\x12=\n" +
 	"\flease_detach\x18\x12 \x01(\v2\x18.cairn.kv.v1.LeaseDetachH\x00R\vleaseDetach\x12F\n" +
 	"\x0fchange_replicas\x18\x14 \x01(\v2\x1b.cairn.kv.v1.ChangeReplicasH\x00R\x0echangeReplicas\x12O\n" +
-	"\x12publish_descriptor\x18\x15 \x01(\v2\x1e.cairn.kv.v1.PublishDescriptorH\x00R\x11publishDescriptor\x12*\n" +
+	"\x12publish_descriptor\x18\x15 \x01(\v2\x1e.cairn.kv.v1.PublishDescriptorH\x00R\x11publishDescriptor\x12R\n" +
+	"\x13publish_descriptors\x18( \x01(\v2\x1f.cairn.kv.v1.PublishDescriptorsH\x00R\x12publishDescriptors\x12*\n" +
 	"\x05split\x18\x16 \x01(\v2\x12.cairn.kv.v1.SplitH\x00R\x05split\x12@\n" +
 	"\rbump_revision\x18\x17 \x01(\v2\x19.cairn.kv.v1.BumpRevisionH\x00R\fbumpRevision\x12-\n" +
 	"\x06freeze\x18\x18 \x01(\v2\x13.cairn.kv.v1.FreezeH\x00R\x06freeze\x12*\n" +
@@ -2785,7 +2891,11 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"descriptor\"m\n" +
 	"\x19PublishDescriptorResponse\x12\x16\n" +
 	"\x06stored\x18\x01 \x01(\bR\x06stored\x128\n" +
-	"\acurrent\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\acurrent\"G\n" +
+	"\acurrent\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\acurrent\"V\n" +
+	"\x12PublishDescriptors\x12@\n" +
+	"\vdescriptors\x18\x01 \x03(\v2\x1e.cairn.meta.v1.RangeDescriptorR\vdescriptors\"6\n" +
+	"\x1aPublishDescriptorsResponse\x12\x18\n" +
+	"\ahandled\x18\x01 \x01(\rR\ahandled\"G\n" +
 	"\x13UnpublishDescriptor\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x1e\n" +
 	"\n" +
@@ -2876,7 +2986,7 @@ func file_api_kvpb_command_proto_rawDescGZIP() []byte {
 	return file_api_kvpb_command_proto_rawDescData
 }
 
-var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_api_kvpb_command_proto_goTypes = []any{
 	(*Command)(nil),                     // 0: cairn.kv.v1.Command
 	(*BulkDelete)(nil),                  // 1: cairn.kv.v1.BulkDelete
@@ -2900,81 +3010,85 @@ var file_api_kvpb_command_proto_goTypes = []any{
 	(*BumpRevisionResponse)(nil),        // 19: cairn.kv.v1.BumpRevisionResponse
 	(*PublishDescriptor)(nil),           // 20: cairn.kv.v1.PublishDescriptor
 	(*PublishDescriptorResponse)(nil),   // 21: cairn.kv.v1.PublishDescriptorResponse
-	(*UnpublishDescriptor)(nil),         // 22: cairn.kv.v1.UnpublishDescriptor
-	(*UnpublishDescriptorResponse)(nil), // 23: cairn.kv.v1.UnpublishDescriptorResponse
-	(*ChangeReplicasResponse)(nil),      // 24: cairn.kv.v1.ChangeReplicasResponse
-	(*LeaseGrant)(nil),                  // 25: cairn.kv.v1.LeaseGrant
-	(*LeaseGrantResponse)(nil),          // 26: cairn.kv.v1.LeaseGrantResponse
-	(*LeaseRecord)(nil),                 // 27: cairn.kv.v1.LeaseRecord
-	(*LeaseSpan)(nil),                   // 28: cairn.kv.v1.LeaseSpan
-	(*LeaseAttachment)(nil),             // 29: cairn.kv.v1.LeaseAttachment
-	(*LeaseRevoke)(nil),                 // 30: cairn.kv.v1.LeaseRevoke
-	(*LeaseRevokeResponse)(nil),         // 31: cairn.kv.v1.LeaseRevokeResponse
-	(*LeaseAddSpan)(nil),                // 32: cairn.kv.v1.LeaseAddSpan
-	(*LeaseAddSpanResponse)(nil),        // 33: cairn.kv.v1.LeaseAddSpanResponse
-	(*LeaseAttach)(nil),                 // 34: cairn.kv.v1.LeaseAttach
-	(*LeaseAttachResponse)(nil),         // 35: cairn.kv.v1.LeaseAttachResponse
-	(*LeaseDetach)(nil),                 // 36: cairn.kv.v1.LeaseDetach
-	(*LeaseDetachResponse)(nil),         // 37: cairn.kv.v1.LeaseDetachResponse
-	(*SetShardLeader)(nil),              // 38: cairn.kv.v1.SetShardLeader
-	(*SetShardLeaderResponse)(nil),      // 39: cairn.kv.v1.SetShardLeaderResponse
-	(*ChangeShard)(nil),                 // 40: cairn.kv.v1.ChangeShard
-	(*ChangeShardResponse)(nil),         // 41: cairn.kv.v1.ChangeShardResponse
-	(*metapb.RangeDescriptor)(nil),      // 42: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardLeader)(nil),          // 43: cairn.meta.v1.ShardLeader
+	(*PublishDescriptors)(nil),          // 22: cairn.kv.v1.PublishDescriptors
+	(*PublishDescriptorsResponse)(nil),  // 23: cairn.kv.v1.PublishDescriptorsResponse
+	(*UnpublishDescriptor)(nil),         // 24: cairn.kv.v1.UnpublishDescriptor
+	(*UnpublishDescriptorResponse)(nil), // 25: cairn.kv.v1.UnpublishDescriptorResponse
+	(*ChangeReplicasResponse)(nil),      // 26: cairn.kv.v1.ChangeReplicasResponse
+	(*LeaseGrant)(nil),                  // 27: cairn.kv.v1.LeaseGrant
+	(*LeaseGrantResponse)(nil),          // 28: cairn.kv.v1.LeaseGrantResponse
+	(*LeaseRecord)(nil),                 // 29: cairn.kv.v1.LeaseRecord
+	(*LeaseSpan)(nil),                   // 30: cairn.kv.v1.LeaseSpan
+	(*LeaseAttachment)(nil),             // 31: cairn.kv.v1.LeaseAttachment
+	(*LeaseRevoke)(nil),                 // 32: cairn.kv.v1.LeaseRevoke
+	(*LeaseRevokeResponse)(nil),         // 33: cairn.kv.v1.LeaseRevokeResponse
+	(*LeaseAddSpan)(nil),                // 34: cairn.kv.v1.LeaseAddSpan
+	(*LeaseAddSpanResponse)(nil),        // 35: cairn.kv.v1.LeaseAddSpanResponse
+	(*LeaseAttach)(nil),                 // 36: cairn.kv.v1.LeaseAttach
+	(*LeaseAttachResponse)(nil),         // 37: cairn.kv.v1.LeaseAttachResponse
+	(*LeaseDetach)(nil),                 // 38: cairn.kv.v1.LeaseDetach
+	(*LeaseDetachResponse)(nil),         // 39: cairn.kv.v1.LeaseDetachResponse
+	(*SetShardLeader)(nil),              // 40: cairn.kv.v1.SetShardLeader
+	(*SetShardLeaderResponse)(nil),      // 41: cairn.kv.v1.SetShardLeaderResponse
+	(*ChangeShard)(nil),                 // 42: cairn.kv.v1.ChangeShard
+	(*ChangeShardResponse)(nil),         // 43: cairn.kv.v1.ChangeShardResponse
+	(*metapb.RangeDescriptor)(nil),      // 44: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardLeader)(nil),          // 45: cairn.meta.v1.ShardLeader
 }
 var file_api_kvpb_command_proto_depIdxs = []int32{
-	25, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
-	30, // 1: cairn.kv.v1.Command.lease_revoke:type_name -> cairn.kv.v1.LeaseRevoke
-	32, // 2: cairn.kv.v1.Command.lease_add_span:type_name -> cairn.kv.v1.LeaseAddSpan
-	34, // 3: cairn.kv.v1.Command.lease_attach:type_name -> cairn.kv.v1.LeaseAttach
-	36, // 4: cairn.kv.v1.Command.lease_detach:type_name -> cairn.kv.v1.LeaseDetach
+	27, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
+	32, // 1: cairn.kv.v1.Command.lease_revoke:type_name -> cairn.kv.v1.LeaseRevoke
+	34, // 2: cairn.kv.v1.Command.lease_add_span:type_name -> cairn.kv.v1.LeaseAddSpan
+	36, // 3: cairn.kv.v1.Command.lease_attach:type_name -> cairn.kv.v1.LeaseAttach
+	38, // 4: cairn.kv.v1.Command.lease_detach:type_name -> cairn.kv.v1.LeaseDetach
 	4,  // 5: cairn.kv.v1.Command.change_replicas:type_name -> cairn.kv.v1.ChangeReplicas
 	20, // 6: cairn.kv.v1.Command.publish_descriptor:type_name -> cairn.kv.v1.PublishDescriptor
-	5,  // 7: cairn.kv.v1.Command.split:type_name -> cairn.kv.v1.Split
-	18, // 8: cairn.kv.v1.Command.bump_revision:type_name -> cairn.kv.v1.BumpRevision
-	7,  // 9: cairn.kv.v1.Command.freeze:type_name -> cairn.kv.v1.Freeze
-	10, // 10: cairn.kv.v1.Command.merge:type_name -> cairn.kv.v1.Merge
-	12, // 11: cairn.kv.v1.Command.abort_merge:type_name -> cairn.kv.v1.AbortMerge
-	14, // 12: cairn.kv.v1.Command.unfreeze:type_name -> cairn.kv.v1.Unfreeze
-	16, // 13: cairn.kv.v1.Command.subsumed:type_name -> cairn.kv.v1.Subsumed
-	22, // 14: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
-	3,  // 15: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
-	38, // 16: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
-	40, // 17: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
-	1,  // 18: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
-	42, // 19: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 20: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 21: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 22: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	9,  // 23: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
-	42, // 24: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	9,  // 25: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
-	42, // 26: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 27: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 28: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 29: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 30: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 31: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 32: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 33: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	27, // 34: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	28, // 35: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
-	28, // 36: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
-	28, // 37: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
-	27, // 38: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	28, // 39: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
-	27, // 40: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	28, // 41: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
-	28, // 42: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
-	43, // 43: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
-	42, // 44: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	42, // 45: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	46, // [46:46] is the sub-list for method output_type
-	46, // [46:46] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	22, // 7: cairn.kv.v1.Command.publish_descriptors:type_name -> cairn.kv.v1.PublishDescriptors
+	5,  // 8: cairn.kv.v1.Command.split:type_name -> cairn.kv.v1.Split
+	18, // 9: cairn.kv.v1.Command.bump_revision:type_name -> cairn.kv.v1.BumpRevision
+	7,  // 10: cairn.kv.v1.Command.freeze:type_name -> cairn.kv.v1.Freeze
+	10, // 11: cairn.kv.v1.Command.merge:type_name -> cairn.kv.v1.Merge
+	12, // 12: cairn.kv.v1.Command.abort_merge:type_name -> cairn.kv.v1.AbortMerge
+	14, // 13: cairn.kv.v1.Command.unfreeze:type_name -> cairn.kv.v1.Unfreeze
+	16, // 14: cairn.kv.v1.Command.subsumed:type_name -> cairn.kv.v1.Subsumed
+	24, // 15: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
+	3,  // 16: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
+	40, // 17: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
+	42, // 18: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
+	1,  // 19: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
+	44, // 20: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 21: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 22: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 23: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	9,  // 24: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
+	44, // 25: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	9,  // 26: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
+	44, // 27: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 28: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 29: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 30: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 31: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 32: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 33: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 34: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 35: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	29, // 36: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	30, // 37: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
+	30, // 38: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
+	30, // 39: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
+	29, // 40: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	30, // 41: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
+	29, // 42: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	30, // 43: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
+	30, // 44: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
+	45, // 45: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
+	44, // 46: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	44, // 47: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	48, // [48:48] is the sub-list for method output_type
+	48, // [48:48] is the sub-list for method input_type
+	48, // [48:48] is the sub-list for extension type_name
+	48, // [48:48] is the sub-list for extension extendee
+	0,  // [0:48] is the sub-list for field type_name
 }
 
 func init() { file_api_kvpb_command_proto_init() }
@@ -2994,6 +3108,7 @@ func file_api_kvpb_command_proto_init() {
 		(*Command_LeaseDetach)(nil),
 		(*Command_ChangeReplicas)(nil),
 		(*Command_PublishDescriptor)(nil),
+		(*Command_PublishDescriptors)(nil),
 		(*Command_Split)(nil),
 		(*Command_BumpRevision)(nil),
 		(*Command_Freeze)(nil),
@@ -3006,14 +3121,14 @@ func file_api_kvpb_command_proto_init() {
 		(*Command_SetShardLeader)(nil),
 		(*Command_ChangeShard)(nil),
 	}
-	file_api_kvpb_command_proto_msgTypes[40].OneofWrappers = []any{}
+	file_api_kvpb_command_proto_msgTypes[42].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_kvpb_command_proto_rawDesc), len(file_api_kvpb_command_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   42,
+			NumMessages:   44,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

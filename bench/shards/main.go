@@ -220,7 +220,7 @@ func (s *suite) settle(ctx context.Context) error {
 	for calm := 0; calm < 20; calm++ {
 		var now uint64
 		for i := range s.shards {
-			now += s.shardMap.Find(shard.ID(i)).Generation
+			now += s.shardMap.Route(shard.ID(i)).Generation
 		}
 		if now != before {
 			before, calm = now, 0
@@ -240,7 +240,7 @@ func (s *suite) spread() (out string) {
 	for _, p := range s.nodes {
 		leads, copies := 0, 0
 		for i := range s.shards {
-			r := s.shardMap.Find(shard.ID(i))
+			r := s.shardMap.Route(shard.ID(i))
 			if r.Leader.Endpoint == p.listens {
 				leads++
 			}
@@ -256,7 +256,7 @@ func (s *suite) spread() (out string) {
 func (s *suite) busiest(context.Context) (best *process, err error) {
 	leads := map[string]int{}
 	for i := range s.shards {
-		leads[s.shardMap.Find(shard.ID(i)).Leader.Endpoint]++
+		leads[s.shardMap.Route(shard.ID(i)).Leader.Endpoint]++
 	}
 	for _, p := range s.nodes[1:] { // the commands talk to the first
 		if p.cmd != nil && (best == nil || leads[p.listens] > leads[best.listens]) {
@@ -271,7 +271,7 @@ func (s *suite) measure(ctx context.Context, every time.Duration, what string, p
 	keys := make([]string, s.shards)
 	for n, left := 0, s.shards; left > 0; n++ {
 		k := fmt.Sprint("key", n)
-		if id := shardkv.ShardOf(k, s.shards); keys[id] == "" {
+		if id := client.ShardOf(k, s.shards); keys[id] == "" {
 			keys[id] = k
 			left--
 		}
@@ -281,7 +281,7 @@ func (s *suite) measure(ctx context.Context, every time.Duration, what string, p
 	started, unknown, failed := false, 0, 0
 	led := make([]bool, s.shards)
 	for i := range led {
-		led[i] = s.shardMap.Find(shard.ID(i)).Leader.Endpoint == p.listens
+		led[i] = s.shardMap.Route(shard.ID(i)).Leader.Endpoint == p.listens
 	}
 	longest := make([]time.Duration, s.shards)
 	ctx, cancel := context.WithCancel(ctx)

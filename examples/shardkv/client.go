@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"hash/fnv"
 	"sync"
 	"time"
 
@@ -27,7 +26,7 @@ var ErrUnknown = errors.New("outcome unknown")
 // Routes is the part of client.ShardMap that a Client uses.
 type Routes interface {
 	Len() int
-	Find(shard.ID) client.ShardRoute
+	Route(shard.ID) client.ShardRoute
 	Heal(client.ShardRoute)
 }
 
@@ -50,16 +49,9 @@ func (c *Client) Close() {
 	}
 }
 
-// ShardOf returns the shard of a key, among n.
-func ShardOf(key string, n int) shard.ID {
-	h := fnv.New32a()
-	_, _ = h.Write([]byte(key)) // never fails
-	return shard.ID(h.Sum32() % uint32(n))
-}
-
 // Get reads a key, and reports whether it exists.
 func (c *Client) Get(ctx context.Context, key string) (value []byte, found bool, err error) {
-	result, err := c.Do(ctx, ShardOf(key, c.routes.Len()), &kvpb.Txn{ReadFrom: []byte(key), ReadTo: []byte(key + "\x00")})
+	result, err := c.Do(ctx, client.ShardOf(key, c.routes.Len()), &kvpb.Txn{ReadFrom: []byte(key), ReadTo: []byte(key + "\x00")})
 	if len(result.GetItems()) == 0 {
 		return nil, false, err
 	}
@@ -68,7 +60,7 @@ func (c *Client) Get(ctx context.Context, key string) (value []byte, found bool,
 
 // Put writes a key.
 func (c *Client) Put(ctx context.Context, key string, value []byte) error {
-	_, err := c.Do(ctx, ShardOf(key, c.routes.Len()), &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key), Value: value}}})
+	_, err := c.Do(ctx, client.ShardOf(key, c.routes.Len()), &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(key), Value: value}}})
 	return err
 }
 
@@ -81,7 +73,7 @@ func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Resu
 			sleep(ctx, min(time.Duration(attempt)*time.Millisecond, retryPause))
 		}
 		known := route.Epoch
-		if route = c.routes.Find(id); route.Epoch > known {
+		if route = c.routes.Route(id); route.Epoch > known {
 			to, wait = route.Leader.Endpoint, true
 		}
 		if to == "" && len(route.Copies) > 0 { // another copy may know the leader before the map does

@@ -237,7 +237,7 @@ func TestShardsFollowNodes(t *testing.T) {
 	defer added.stop(t)
 	copies := func(p *process) (n int) {
 		for id := range m.Len() {
-			if slices.ContainsFunc(m.Find(shard.ID(id)).Copies, func(c shard.Member) bool { return c.Endpoint == p.endpoint }) {
+			if slices.ContainsFunc(m.Route(shard.ID(id)).Copies, func(c shard.Member) bool { return c.Endpoint == p.endpoint }) {
 				n++
 			}
 		}
@@ -279,7 +279,7 @@ func TestShardsOutliveIndex(t *testing.T) {
 	var served []int
 	for i := range testKeys {
 		held := 0
-		for _, c := range m.Find(shardkv.ShardOf(fmt.Sprint("key", i), m.Len())).Copies {
+		for _, c := range m.Route(client.ShardOf(fmt.Sprint("key", i), m.Len())).Copies {
 			if c.Endpoint == ps[3].endpoint || c.Endpoint == ps[4].endpoint {
 				held++
 			}

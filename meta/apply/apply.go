@@ -265,6 +265,8 @@ func (p *pass) command(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine bool
 		return p.leaseDetach(body.LeaseDetach, cmd)
 	case *kvpb.Command_PublishDescriptor:
 		return p.publish(body.PublishDescriptor, cmd)
+	case *kvpb.Command_PublishDescriptors:
+		return p.publishAll(body.PublishDescriptors, cmd)
 	case *kvpb.Command_UnpublishDescriptor:
 		return p.unpublish(body.UnpublishDescriptor, cmd)
 	case *kvpb.Command_SetShardLeader:

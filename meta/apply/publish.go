@@ -58,6 +58,22 @@ func (p *pass) publish(c *kvpb.PublishDescriptor, cmd *kvpb.Command) (cmdResult,
 	return cmdResult{response: &kvpb.PublishDescriptorResponse{Stored: true, Current: d}}, nil
 }
 
+// publishAll publishes descriptors up to the first one that is refused, usually because it belongs to the next range of the index.
+func (p *pass) publishAll(c *kvpb.PublishDescriptors, cmd *kvpb.Command) (cmdResult, error) {
+	resp := &kvpb.PublishDescriptorsResponse{}
+	for _, d := range c.GetDescriptors() {
+		r, err := p.publish(&kvpb.PublishDescriptor{Key: route.DescriptorKey(d), Descriptor_: d}, cmd)
+		if err != nil || r.refusal != nil && resp.Handled == 0 {
+			return r, err
+		}
+		if r.refusal != nil {
+			break
+		}
+		resp.Handled++
+	}
+	return cmdResult{response: resp}, nil
+}
+
 // superseding returns the next index entry if its range overlaps d and is newer. Then d is an outdated descriptor of a range that has been
 // subsumed. It returns nil if there is no such entry, or if the next entry is in another range of the index.
 func (p *pass) superseding(env *eval.Env, d *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // ShardKey returns the key of a shard in its managed keyspace. The range of each shard but the first starts there.
@@ -11,10 +12,7 @@ func ShardKey(shard uint32) []byte { return binary.BigEndian.AppendUint32(nil, s
 
 // ShardNumber returns the number of the shard that a range stands for.
 func ShardNumber(d *metapb.RangeDescriptor) uint32 {
-	if len(d.GetStart()) != 4 {
-		return 0
-	}
-	return binary.BigEndian.Uint32(d.Start)
+	return base.ShardNumber(d.GetStart())
 }
 
 // WithShardLeader returns the descriptor with another leader of its shard.

@@ -70,6 +70,7 @@ type Controller struct {
 	keyspaces *Keyspaces
 	reports   *Reports
 	queue     *queue
+	publisher *publisher
 	splits    struct{ size, load atomic.Uint64 } // by reason
 
 	ctx    context.Context
@@ -119,6 +120,7 @@ func New(cfg Config, s *store.Store, rt *router.Router, p Peers, n router.Nodes,
 		written: make(map[base.RangeID]struct{}), quietTicks: make(map[base.RangeID]int), lagging: make(map[base.RangeID]struct{}),
 		alignments: make(map[base.RangeID]alignment), assignments: make(map[base.RangeID]*change.Assignment),
 	}
+	c.publisher = newPublisher(rt, s.Has, cfg.Logger)
 	c.reports = NewReports(s.Incarnation(), c.measure)
 	c.keyspaces = NewKeyspaces(KeyspacesConfig{Cluster: cluster{rt}, Nodes: c.candidates, UnixMicros: cfg.UnixMicros, Logger: cfg.Logger})
 	return c
@@ -184,6 +186,7 @@ func (c *Controller) unreachable() (down []base.NodeID) {
 func (c *Controller) Start() {
 	c.visitAll()
 	c.wg.Go(func() { c.queue.run(c.visit) })
+	c.wg.Go(func() { c.publisher.run(c.ctx) })
 	c.wg.Go(c.watchSizes)
 	c.wg.Go(c.watchLoads)
 	c.wg.Go(c.watchLagging)

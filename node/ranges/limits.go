@@ -45,6 +45,12 @@ const (
 	laggingLooks    = 200
 	// maxShards limits the shards of a group, whose descriptors are created in one step and read as a whole: 20 MB.
 	maxShards = 100_000
+	// publishBatch limits the descriptors in one write to the index: about 100 KB.
+	publishBatch = 1000
+	// After a write to the index, a node collects changes for publishPause per written shard, up to maxPublishPause. So single changes are published at once,
+	// and a failover in large batches. Clients need not wait that long: the copies redirect them.
+	publishPause    = 10 * time.Millisecond
+	maxPublishPause = 100 * time.Millisecond
 	// createsAtOnce limits the replicas of a new keyspace that a node creates at once. They share syncs.
 	createsAtOnce = 64
 	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was removed: ten election

@@ -182,7 +182,9 @@ func (c *Controller) publish(ctx context.Context, s *state, d *metapb.RangeDescr
 	if !ok || s.published >= d.Generation {
 		return nil
 	}
-	if !c.inIndex(ctx, index, d) {
+	if base.KeyspaceID(d.KeyspaceId).Managed() {
+		c.publisher.add(d)
+	} else if !c.inIndex(ctx, index, d) {
 		key := route.DescriptorKey(d)
 		_, err := c.router.Write(ctx, index, key, &kvpb.Command{
 			Body: &kvpb.Command_PublishDescriptor{PublishDescriptor: &kvpb.PublishDescriptor{Key: key, Descriptor_: d}},

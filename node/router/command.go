@@ -30,7 +30,7 @@ func checkCommand(data []byte) error {
 		err = proto.Unmarshal(body.Txn, &pb.TxnRequest{})
 	case *kvpb.Command_Compaction:
 		err = proto.Unmarshal(body.Compaction, &pb.CompactionRequest{})
-	case *kvpb.Command_PublishDescriptor, *kvpb.Command_UnpublishDescriptor, *kvpb.Command_Split, *kvpb.Command_BumpRevision,
+	case *kvpb.Command_PublishDescriptor, *kvpb.Command_PublishDescriptors, *kvpb.Command_UnpublishDescriptor, *kvpb.Command_Split, *kvpb.Command_BumpRevision,
 		*kvpb.Command_Freeze, *kvpb.Command_Merge, *kvpb.Command_AbortMerge, *kvpb.Command_Unfreeze, *kvpb.Command_Subsumed,
 		*kvpb.Command_SetShardLeader, *kvpb.Command_ChangeShard,
 		*kvpb.Command_LeaseGrant, *kvpb.Command_LeaseRevoke, *kvpb.Command_LeaseAddSpan, *kvpb.Command_LeaseAttach, *kvpb.Command_LeaseDetach:
@@ -62,6 +62,8 @@ func newResponse(cmd *kvpb.Command) (proto.Message, error) {
 		return &pb.TxnResponse{}, nil
 	case *kvpb.Command_Compaction:
 		return &pb.CompactionResponse{}, nil
+	case *kvpb.Command_PublishDescriptors:
+		return &kvpb.PublishDescriptorsResponse{}, nil
 	case *kvpb.Command_PublishDescriptor:
 		return &kvpb.PublishDescriptorResponse{}, nil
 	case *kvpb.Command_UnpublishDescriptor:

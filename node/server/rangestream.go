@@ -31,7 +31,7 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 		}
 		return sendChunks(out, resp.Kvs, &pb.RangeResponse{Header: resp.Header, More: resp.More, Count: resp.Count})
 	}
-	ks, err := s.cfg.keyspace(out.Context())
+	ks, err := s.cfg.keyspaceToRead(out.Context())
 	if err != nil {
 		return err
 	}

@@ -15,7 +15,7 @@ import (
 )
 
 // keyspacePrefix is the prefix of the records of keyspaces: keyspace/<name>.
-const keyspacePrefix = "keyspace/"
+const keyspacePrefix = base.KeyspaceRecordPrefix
 
 // KeyspaceKey returns the key of a keyspace's record, a metapb.KeyspaceRecord.
 func KeyspaceKey(name string) []byte { return []byte(keyspacePrefix + name) }

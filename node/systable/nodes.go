@@ -5,10 +5,11 @@ import (
 	"encoding/binary"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // nodePrefix is the prefix of the node records: node/<id>. Ids are encoded in eight bytes, so that keys sort by id.
-const nodePrefix = "node/"
+const nodePrefix = base.NodeRecordPrefix
 
 // NodeKey returns the key of a node's record.
 func NodeKey(id uint64) []byte { return binary.BigEndian.AppendUint64([]byte(nodePrefix), id) }

@@ -1,0 +1,106 @@
+package client
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/shard"
+)
+
+// shardTable holds the routes of a group. Shards with the same members share a layout, so that a shard in a small cluster takes 24 bytes.
+type shardTable struct {
+	group     groupID // zero: dropped
+	revision  int64   // of the index; 0: the table must be loaded again
+	entries   []shardEntry
+	endpoints map[uint64]string  // by node; replaced, never modified
+	layouts   map[string]*layout // recently used ones, by their nodes and replicas
+}
+
+// groupID distinguishes groups of the same name, also those of different clusters.
+type groupID struct {
+	Keyspace base.KeyspaceID
+	Created  int64
+}
+
+type shardEntry struct {
+	epoch      shard.Epoch
+	generation uint64
+	layout     *layout // nil: not in the index
+}
+
+// layout is immutable, because callers hold its slice.
+type layout struct {
+	Leader shard.Member
+	Copies []shard.Member
+}
+
+func (t *shardTable) route(id shard.ID) ShardRoute {
+	if int(id) >= len(t.entries) || t.entries[id].layout == nil {
+		return ShardRoute{ID: id}
+	}
+	e := t.entries[id]
+	return ShardRoute{ID: id, Epoch: e.epoch, Generation: e.generation, Leader: e.layout.Leader, Copies: slices.Clip(e.layout.Copies)}
+}
+
+// set stores a route, and takes ownership of its copies.
+func (t *shardTable) set(r ShardRoute) {
+	key := binary.AppendUvarint(make([]byte, 0, 32), r.Leader.Replica)
+	for _, c := range r.Copies {
+		key = binary.AppendUvarint(binary.AppendUvarint(key, c.Node), c.Replica)
+	}
+	l := t.layouts[string(key)]
+	if l == nil || l.Leader != r.Leader || !slices.Equal(l.Copies, r.Copies) {
+		if t.layouts == nil || len(t.layouts) >= maxLayouts {
+			t.layouts = make(map[string]*layout)
+		}
+		l = &layout{r.Leader, r.Copies}
+		t.layouts[string(key)] = l
+	}
+	t.entries[r.ID] = shardEntry{r.Epoch, r.Generation, l}
+}
+
+// apply applies an index entry, and returns its shard. It keeps a newer leader that Heal has recorded.
+func (t *shardTable) apply(entry []byte) (shard.ID, error) {
+	d := &metapb.RangeDescriptor{}
+	if err := proto.Unmarshal(entry, d); err != nil {
+		return 0, err
+	}
+	l := d.ShardLeader
+	r := ShardRoute{ID: shard.ID(base.ShardNumber(d.Start)), Epoch: shard.Epoch(l.GetEpoch()), Generation: d.Generation,
+		Copies: make([]shard.Member, len(d.Replicas))}
+	for i, c := range d.Replicas {
+		r.Copies[i] = shard.Member{Replica: c.ReplicaId, Node: c.NodeId, Endpoint: t.endpoints[c.NodeId], Voter: c.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER}
+		if c.ReplicaId == l.GetReplicaId() {
+			r.Leader = r.Copies[i]
+			r.Leader.Endpoint = l.GetEndpoint()
+		}
+	}
+	if old := t.route(r.ID); old.Epoch > r.Epoch {
+		r.Epoch, r.Leader = old.Epoch, old.Leader
+	}
+	if int(r.ID) < len(t.entries) {
+		t.set(r)
+	}
+	return r.ID, nil
+}
+
+// setEndpoints updates all copies. A leader keeps the endpoint that it published: it begins a new epoch when it restarts.
+func (t *shardTable) setEndpoints(endpoints map[uint64]string) {
+	t.endpoints, t.layouts = endpoints, nil
+	updated := map[*layout]*layout{nil: nil}
+	for i, e := range t.entries {
+		l, ok := updated[e.layout]
+		if !ok {
+			l = &layout{e.layout.Leader, slices.Clone(e.layout.Copies)}
+			for j := range l.Copies {
+				l.Copies[j].Endpoint = endpoints[l.Copies[j].Node]
+			}
+			updated[e.layout] = l
+		}
+		t.entries[i].layout = l
+	}
+}

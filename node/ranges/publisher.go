@@ -1,0 +1,102 @@
+package ranges
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/node/systable"
+)
+
+// publisher writes the descriptors of shards to the index in batches, so that a failover of many shards takes few writes, and reaches each watcher in few
+// messages. Shards never split or merge, so no visit has to wait for the result.
+type publisher struct {
+	index  systable.KV
+	has    func(base.RangeID) bool // reports whether this node has a replica
+	logger *slog.Logger
+	added  chan struct{} // capacity 1
+
+	mu      sync.Mutex
+	pending map[uint64]*metapb.RangeDescriptor // the newest one of each range
+}
+
+func newPublisher(index systable.KV, has func(base.RangeID) bool, logger *slog.Logger) *publisher {
+	return &publisher{index: index, has: has, logger: logger, added: make(chan struct{}, 1), pending: make(map[uint64]*metapb.RangeDescriptor)}
+}
+
+// add enqueues descriptors. It does not block.
+func (p *publisher) add(ds ...*metapb.RangeDescriptor) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, d := range ds {
+		if d.Generation > p.pending[d.RangeId].GetGeneration() {
+			p.pending[d.RangeId] = d
+		}
+	}
+	select {
+	case p.added <- struct{}{}:
+	default:
+	}
+}
+
+func (p *publisher) run(ctx context.Context) {
+	for {
+		select {
+		case <-p.added:
+		case <-ctx.Done():
+			return
+		}
+		select {
+		case <-time.After(p.flush(ctx)):
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// flush publishes all pending descriptors, and returns the pause before the next flush. Those that fail stay pending.
+func (p *publisher) flush(ctx context.Context) time.Duration {
+	p.mu.Lock()
+	taken := p.pending
+	p.pending = make(map[uint64]*metapb.RangeDescriptor)
+	p.mu.Unlock()
+	all := slices.SortedFunc(maps.Values(taken), func(a, b *metapb.RangeDescriptor) int {
+		return cmp.Or(cmp.Compare(a.KeyspaceId, b.KeyspaceId), bytes.Compare(a.Start, b.Start))
+	})
+	pause := min(time.Duration(len(all))*publishPause, maxPublishPause)
+	for batch := range slices.Chunk(all, publishBatch) {
+		// The entries of a dropped group must not return.
+		batch = slices.DeleteFunc(batch, func(d *metapb.RangeDescriptor) bool { return !p.has(base.RangeID(d.RangeId)) })
+		if err := p.write(ctx, batch); err != nil && ctx.Err() == nil {
+			p.logger.Info("cannot publish shards to the index; trying again", "shards", len(batch), "error", err)
+			p.add(batch...)
+			pause = base.ReconcileInterval
+		}
+	}
+	return pause
+}
+
+// write sends one request to each index range that the batch touches.
+func (p *publisher) write(ctx context.Context, batch []*metapb.RangeDescriptor) error {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	for len(batch) > 0 {
+		resp, err := p.index.Write(ctx, base.KeyspaceMeta, route.DescriptorKey(batch[0]), &kvpb.Command{
+			Body: &kvpb.Command_PublishDescriptors{PublishDescriptors: &kvpb.PublishDescriptors{Descriptors: batch}},
+		})
+		if err != nil {
+			return err
+		}
+		batch = batch[resp.(*kvpb.PublishDescriptorsResponse).Handled:]
+	}
+	return nil
+}
