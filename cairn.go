@@ -21,14 +21,15 @@ import (
 	"log/slog"
 	"net"
 	"runtime/debug"
+	"slices"
 	"strings"
 
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/shards"
+	"github.com/cairndb/cairn/shard"
 )
 
-// Config configures a Node. Only Store is required: a node without Join is a cluster of its own.
+// Config configures a Node. Only Store is required: a node without Join is a single-node cluster.
 type Config struct {
 	// Store is the directory for the node's metadata, created if missing. Only one process can use it.
 	Store string
@@ -39,34 +40,49 @@ type Config struct {
 	// Join lists the addresses of the cluster's first nodes, this one included. They create the cluster once all of them run. Nodes that come later name any of
 	// them.
 	Join []string
+	// BootstrapExpect is the number of nodes that create the cluster. Default: the length of Join if it contains this node's advertised address. Otherwise the
+	// node only joins.
+	BootstrapExpect int
 	// Locality is where the node is, outermost tier first: "region=eu,zone=a". Copies of a shard are spread over it.
 	Locality string
+	// Attributes are words that placement constraints can match, such as "ssd".
+	Attributes []string
 	// Shards lists the shard groups for which this process has storage.
 	Shards []ShardGroup
 	// Logger receives the node's log. Default: none.
 	Logger *slog.Logger
 }
 
-// ShardGroup is the storage of this process for a shard group: its name, the endpoint at which the database's clients and its other nodes reach this process,
-// and the implementation. The group itself is created once, with cairn shard-group create or client.CreateShardGroup.
-type ShardGroup = shards.Group
+// ShardGroup is the storage of this process for a shard group. The group itself is created once, with cairn shard-group create or client.CreateShardGroup.
+type ShardGroup struct {
+	Name     string
+	Endpoint string // HOST:PORT at which the database's clients and its other nodes reach this process
+	Storage  shard.Storage
+}
 
 // Node is a running node.
 type Node struct{ n *node.Node }
 
 // Start starts a node, and returns when it is a member of its cluster and serves, or with an error when ctx ends.
 func Start(ctx context.Context, cfg Config) (*Node, error) {
+	locality, err := node.ParseLocality(cfg.Locality)
+	if err != nil {
+		return nil, err
+	}
 	listen := cmp.Or(cfg.Listen, "127.0.0.1:7400")
 	c := node.Config{
-		StoreDir: cfg.Store, Name: cfg.Name, Listen: listen, Advertise: cfg.Advertise, Join: cfg.Join, Shards: cfg.Shards, Logger: cfg.Logger, Version: version(),
+		StoreDir: cfg.Store, Name: cfg.Name, Listen: listen, Advertise: cfg.Advertise, Join: cfg.Join, BootstrapExpect: cfg.BootstrapExpect,
+		Locality: locality, Attributes: cfg.Attributes, Logger: cfg.Logger, Version: version(),
 	}
+	self := cmp.Or(cfg.Advertise, listen)
 	if len(c.Join) == 0 {
-		c.Join = []string{cmp.Or(cfg.Advertise, listen)}
+		c.Join = []string{self}
 	}
-	c.BootstrapExpect = len(c.Join)
-	for _, tier := range strings.FieldsFunc(cfg.Locality, func(r rune) bool { return r == ',' }) {
-		k, v, _ := strings.Cut(tier, "=")
-		c.Locality = append(c.Locality, &metapb.LocalityTier{Key: k, Value: v})
+	if c.BootstrapExpect == 0 && slices.Contains(c.Join, self) {
+		c.BootstrapExpect = len(c.Join)
+	}
+	for _, g := range cfg.Shards {
+		c.Shards = append(c.Shards, shards.Group{Name: g.Name, Endpoint: g.Endpoint, Storage: g.Storage})
 	}
 	l, err := net.Listen("tcp", listen)
 	if err != nil {

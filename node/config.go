@@ -153,3 +153,25 @@ func (c *Config) Validate() error {
 	}
 	return errors.Join(errs...)
 }
+
+// ParseLocality parses key=value,key=value.
+func ParseLocality(s string) ([]*metapb.LocalityTier, error) {
+	if s == "" {
+		return nil, nil
+	}
+	var tiers []*metapb.LocalityTier
+	var errs []error
+	seen := make(map[string]bool)
+	for part := range strings.SplitSeq(s, ",") {
+		key, value, ok := strings.Cut(part, "=")
+		switch {
+		case !ok || key == "" || value == "" || strings.ContainsAny(part, " \t"):
+			errs = append(errs, fmt.Errorf("--locality: %q is not KEY=VALUE, such as zone=a", part))
+		case seen[key]:
+			errs = append(errs, fmt.Errorf("--locality: duplicate tier %q", key))
+		}
+		seen[key] = true
+		tiers = append(tiers, &metapb.LocalityTier{Key: key, Value: value})
+	}
+	return tiers, errors.Join(errs...)
+}

@@ -22,6 +22,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/membership"
 )
 
@@ -113,12 +114,12 @@ func TestCompletionScript(t *testing.T) {
 }
 
 func TestParseLocality(t *testing.T) {
-	tiers, err := parseLocality("region=eu,zone=a")
+	tiers, err := node.ParseLocality("region=eu,zone=a")
 	if err != nil || localityString(tiers) != "region=eu,zone=a" || len(tiers) != 2 {
 		t.Errorf("got %v, %v; want region=eu,zone=a", tiers, err)
 	}
 	for _, invalid := range []string{"region", "=eu", "region=", "region=eu,", "re gion=eu", "region=eu,region=us"} {
-		if tiers, err := parseLocality(invalid); err == nil {
+		if tiers, err := node.ParseLocality(invalid); err == nil {
 			t.Errorf("%q: got %v, want an error", invalid, tiers)
 		}
 	}

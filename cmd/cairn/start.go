@@ -16,7 +16,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/retention"
 	"github.com/cairndb/cairn/meta/watchhub"
@@ -152,7 +151,7 @@ func (f *startFlags) config(e env) (node.Config, error) {
 	var problems []error
 	logger, err := newLogger(e, f.logLevel, f.logFormat)
 	problems = append(problems, flatten(err)...)
-	locality, err := parseLocality(f.locality)
+	locality, err := node.ParseLocality(f.locality)
 	problems = append(problems, flatten(err)...)
 	agents, err := parseAgents(f.agents)
 	problems = append(problems, flatten(err)...)
@@ -210,28 +209,6 @@ func newLogger(e env, level, format string) (*slog.Logger, error) {
 		return nil, errors.Join(errs...)
 	}
 	return slog.New(h), nil
-}
-
-// parseLocality parses key=value,key=value.
-func parseLocality(s string) ([]*metapb.LocalityTier, error) {
-	if s == "" {
-		return nil, nil
-	}
-	var tiers []*metapb.LocalityTier
-	var errs []error
-	seen := make(map[string]bool)
-	for part := range strings.SplitSeq(s, ",") {
-		key, value, ok := strings.Cut(part, "=")
-		switch {
-		case !ok || key == "" || value == "" || strings.ContainsAny(part, " \t"):
-			errs = append(errs, fmt.Errorf("--locality: %q is not KEY=VALUE, such as zone=a", part))
-		case seen[key]:
-			errs = append(errs, fmt.Errorf("--locality: duplicate tier %q", key))
-		}
-		seen[key] = true
-		tiers = append(tiers, &metapb.LocalityTier{Key: key, Value: value})
-	}
-	return tiers, errors.Join(errs...)
 }
 
 // parseAgents parses group=NAME,socket=PATH,endpoint=HOST:PORT.
