@@ -71,7 +71,7 @@ var foreign = []struct {
 		"node/server creates all spans"},
 	{"github.com/spf13", nil, []string{"cmd"},
 		"cmd/cairn parses the flags, and passes a Config"},
-	{"go.etcd.io/raft/v3", raftValues, []string{"raftgroup"},
+	{"go.etcd.io/raft/v3", raftValues, []string{"raftgroup", "examples"},
 		"only raftgroup steps Raft; others may use its messages (raftpb) and pure functions"},
 }
 

@@ -8,6 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/leadership"
 )
 
 // setShardLeader begins or closes an epoch of a shard. Each epoch has one leader, and no replica leads at an epoch that was closed. The leader is part of the
@@ -34,8 +35,8 @@ func (p *pass) changeShard(c *kvpb.ChangeShard) (cmdResult, error) {
 	if c.Paused != nil {
 		next.Paused = *c.Paused
 	}
-	if c.AcceptLoss != nil {
-		next.AcceptLoss = *c.AcceptLoss
+	if c.AcceptLoss != nil { // only while no leader can be chosen: otherwise it would accept a future loss
+		next.AcceptLoss = *c.AcceptLoss && !leadership.DatabaseElects(p.desc) && p.desc.ShardLeader.GetEpoch() < leadership.Epoch(p.desc, p.applied.term)
 	}
 	if !proto.Equal(next, p.desc.Shard) {
 		p.desc = desc.WithShardSettings(p.desc, next)

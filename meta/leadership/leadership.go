@@ -102,17 +102,18 @@ type Step struct {
 
 // Copy is the state machine of a local copy. The zero value is ready for use. It is not safe for concurrent use.
 type Copy struct {
-	epoch     uint64 // the state below, except for following, belongs to this epoch; 0: the replica does not lead
-	held      map[base.ReplicaID]Held
-	ownFailed bool // the local copy could not answer Fence
-	leading   bool
-	confirmed uint64 // generation
-	yielded   *Position
-	transfers int    // since the epoch was closed, or its storage restarted
-	told      bool   // the copy was chosen to lead at epoch
-	following uint64 // epoch that the copy follows
-	member    uint64 // generation that the copy knows, if the database elects its leaders
-	ended     uint64 // latest epoch at which the copy was told to lead before its storage restarted
+	epoch      uint64 // the state below, except for following, belongs to this epoch; 0: the replica does not lead
+	held       map[base.ReplicaID]Held
+	acceptLoss bool // as it was for the answers in held
+	ownFailed  bool // the local copy could not answer Fence
+	leading    bool
+	confirmed  uint64 // generation
+	yielded    *Position
+	transfers  int    // since the epoch was closed, or its storage restarted
+	told       bool   // the copy was chosen to lead at epoch
+	following  uint64 // epoch that the copy follows
+	member     uint64 // generation that the copy knows, if the database elects its leaders
+	ended      uint64 // latest epoch at which the copy was told to lead before its storage restarted
 }
 
 // Next returns the next step.
@@ -123,6 +124,10 @@ func (c *Copy) Next(f Facts) Step {
 	}
 	if c.epoch != epoch {
 		*c = Copy{epoch: epoch, following: c.following, member: c.member, ended: c.ended, held: map[base.ReplicaID]Held{}}
+	}
+	if accept := f.Descriptor.GetShard().GetAcceptLoss(); accept != c.acceptLoss {
+		c.acceptLoss = accept
+		clear(c.held) // lost copies answer differently now
 	}
 	last := f.Descriptor.GetShardLeader()
 	switch {

@@ -1,6 +1,7 @@
 package ranges
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -121,6 +122,8 @@ func checkCreate(req *clusterpb.CreateKeyspaceRequest) error {
 			return status.Errorf(codes.InvalidArgument, "%d shards: want 1 to %d", g.Shards, maxShards)
 		case g.Election == metapb.ShardElection_SHARD_ELECTION_DATABASE && g.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC:
 			return status.Error(codes.InvalidArgument, "a database that elects its own leaders also decides when it acknowledges writes: omit --acks")
+		case g.Election == metapb.ShardElection_SHARD_ELECTION_DATABASE && cmp.Or(req.Placement.GetReplicas(), replicas) < replicas:
+			return status.Errorf(codes.InvalidArgument, "a database that elects its own leaders needs at least %d replicas to keep its quorum during a move", replicas)
 		}
 	}
 	if req.Placement == nil {

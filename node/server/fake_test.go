@@ -218,6 +218,10 @@ func (n *fakeNode) Ranges(context.Context, string) ([]*clusterpb.IndexedRange, e
 func (n *fakeNode) Split(context.Context, string, []byte, bool) (left, right *metapb.RangeDescriptor, err error) {
 	return nil, nil, n.err
 }
+func (n *fakeNode) ChangeShard(context.Context, *clusterpb.ChangeShardRequest) (*metapb.RangeDescriptor, error) {
+	return nil, nil
+}
+
 func (n *fakeNode) Merge(context.Context, string, []byte, bool) (*metapb.RangeDescriptor, error) {
 	return nil, n.err
 }

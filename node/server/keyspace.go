@@ -84,6 +84,12 @@ func (s *clusterService) SplitRange(ctx context.Context, req *clusterpb.SplitRan
 	return &clusterpb.SplitRangeResponse{Left: left, Right: right}, err
 }
 
+// ChangeShard changes the settings of a shard.
+func (s *clusterService) ChangeShard(ctx context.Context, req *clusterpb.ChangeShardRequest) (*clusterpb.ChangeShardResponse, error) {
+	d, err := s.cfg.node().Keyspaces.ChangeShard(ctx, req)
+	return &clusterpb.ChangeShardResponse{Descriptor_: d}, err
+}
+
 // MergeRange merges a range with its right neighbor.
 func (s *clusterService) MergeRange(ctx context.Context, req *clusterpb.MergeRangeRequest) (*clusterpb.MergeRangeResponse, error) {
 	merged, err := s.cfg.node().Keyspaces.Merge(ctx, req.Keyspace, req.Key, req.DryRun)

@@ -71,6 +71,7 @@ type Keyspaces interface {
 	List(ctx context.Context) ([]*metapb.KeyspaceRecord, error)
 	Ranges(ctx context.Context, name string) ([]*clusterpb.IndexedRange, error)
 	Split(ctx context.Context, name string, key []byte, dryRun bool) (left, right *metapb.RangeDescriptor, err error)
+	ChangeShard(ctx context.Context, req *clusterpb.ChangeShardRequest) (*metapb.RangeDescriptor, error)
 	Merge(ctx context.Context, name string, key []byte, dryRun bool) (*metapb.RangeDescriptor, error)
 }
 

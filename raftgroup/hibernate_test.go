@@ -1,0 +1,30 @@
+package raftgroup
+
+import (
+	"testing"
+	"time"
+
+	"github.com/cairndb/cairn/internal/base"
+)
+
+func TestShardKeepsItsLeaseWhileHibernated(t *testing.T) {
+	w := newLeaseWorld(t, func(c *Config) { c.HibernateAfter = 3 * time.Second })
+	const id = leaseRange + 1
+	d := descriptor(id, 1, 2, 3)
+	d.KeyspaceId = uint64(base.KeyspaceID(base.FirstFreeID).AsManaged())
+	w.place(d)
+	for _, n := range w.sorted() {
+		n.ev.Admin = append(n.ev.Admin, Admin{Range: id, Start: true})
+	}
+	w.run(10 * time.Second)
+	l := w.leader(id)
+	if l.loop.hibernated[id] == nil || l.gates[id] == nil {
+		t.Fatalf("got hibernated %t and lease %v, want both", l.loop.hibernated[id] != nil, l.gates[id])
+	}
+	to := w.others(l)[0]
+	l.ev.Admin = append(l.ev.Admin, Admin{Range: id, Transfer: base.ReplicaID(to.id)})
+	w.run(time.Second)
+	if w.leader(id) != to || l.gates[id] != nil {
+		t.Errorf("after a transfer to n%d: n%d leads, and the former leader has lease %v", to.id, w.leader(id).id, l.gates[id])
+	}
+}
