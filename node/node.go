@@ -258,10 +258,6 @@ func (n *Node) startMember(m *member) error {
 	nodepb.RegisterReplicasServer(m.transport, m.maintenance)
 	nodepb.RegisterShardsServer(m.transport, m.shards)
 	n.faults.store.Store(m.store)
-	// Once others hear of this process, they elect new leaders for what the former one led.
-	if err := shards.EndRights(n.ctx, n.cfg.Shards); err != nil {
-		return err
-	}
 	if err := m.store.Start(m.transport); err != nil {
 		return err
 	}

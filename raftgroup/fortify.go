@@ -186,7 +186,7 @@ func (l *Loop) maybePromised(g *group) bool {
 // withholdsVote reports whether to drop a vote request because of a promise. A candidate that campaigns at the leader's
 // request gets the vote, because that leader has relinquished its lease.
 func (l *Loop) withholdsVote(g *group, m *Message) bool {
-	if l.lent(g.id) {
+	if g.lendable() || l.lent(g.id) {
 		return true
 	}
 	if requestedByLeader(m.Raft) {

@@ -62,25 +62,12 @@ func (l *Loop) endLease(g *group, term uint64) {
 	if g.lease.fortifications == nil {
 		return
 	}
-	l.endLending(g, term)
+	l.endLending(g)
 	for _, id := range slices.Sorted(maps.Keys(g.lease.asked)) {
 		l.enqueueRelease(g.id, g.replica, id, l.possibleFortification(g, id), term, 0)
 	}
 	l.revokeLeaseView(g)
 	g.lease = lease{}
-}
-
-// endLending ensures that no more of the lease is lent. Only the ranges of a database's shards have leases that are lent.
-func (l *Loop) endLending(g *group, term uint64) {
-	if l.cfg.Supports != nil && base.KeyspaceID(g.log.desc.GetKeyspaceId()).Managed() {
-		l.cfg.Supports.EndLease(g.id, term)
-	}
-}
-
-// lent reports whether another process may still act on a lease that this replica has or had. Until that ends, the replica keeps the promises on which the
-// lease rests: it neither votes nor campaigns, releases no follower, and does not transfer its leadership.
-func (l *Loop) lent(id base.RangeID) bool {
-	return l.cfg.Supports != nil && l.cfg.Supports.Lent(id) > l.now
 }
 
 // possibleFortification returns the promise of a follower that was asked to fortify this leader. If its response did
@@ -200,7 +187,7 @@ func (l *Loop) relinquishLease(g *group) {
 	if g.lease.fortifications == nil || g.lease.relinquished {
 		return
 	}
-	l.endLending(g, g.term)
+	l.endLending(g)
 	l.revokeLeaseView(g)
 	g.lease.relinquished, g.lease.relinquishedAt = true, l.now
 }

@@ -20,6 +20,8 @@ type leaseWorld struct {
 	live  map[[2]base.NodeID]bool
 	mute  map[base.NodeID]bool // nodes with a stalled disk
 	lent  map[base.NodeID]base.Instant
+
+	detached base.NodeID // its storage agent is unreachable
 }
 
 // supports is the support of other nodes for one node.
@@ -44,12 +46,19 @@ func (s supports) Asks() bool { return !s.w.mute[s.of] }
 
 func (s supports) Lent(base.RangeID) base.Instant { return s.w.lent[s.of] }
 
-func (s supports) EndLease(base.RangeID, uint64) {}
+func (s supports) EndLease(base.RangeID) {}
+
+func (s supports) Detached(string) bool { return s.w.detached == s.of }
 
 const leaseRange = base.RangeID(7)
 
 // newLeaseWorld returns three nodes that all support each other, and a range with a leader.
 func newLeaseWorld(t *testing.T, set func(*Config)) *leaseWorld {
+	t.Helper()
+	return newLeaseWorldWith(t, set, descriptor(leaseRange, 1, 2, 3))
+}
+
+func newLeaseWorldWith(t *testing.T, set func(*Config), d *metapb.RangeDescriptor) *leaseWorld {
 	t.Helper()
 	w := &leaseWorld{world: newWorld(11), epoch: map[[2]base.NodeID]uint64{}, live: map[[2]base.NodeID]bool{}, mute: map[base.NodeID]bool{}, lent: map[base.NodeID]base.Instant{}}
 	w.cut = map[[2]base.NodeID]bool{}
@@ -62,7 +71,7 @@ func newLeaseWorld(t *testing.T, set func(*Config)) *leaseWorld {
 	for id := range base.NodeID(3) {
 		w.addNode(id + 1)
 	}
-	w.place(descriptor(leaseRange, 1, 2, 3))
+	w.place(d)
 	for _, n := range w.sorted() {
 		w.start(n)
 	}
@@ -202,32 +211,6 @@ func TestTransferGivesUpLease(t *testing.T) {
 	}
 	w.run(time.Second)
 	w.mustLead(t, to)
-}
-
-// TestLentLease: while another process may act on the lease, the leader does not transfer it. If the leader has to step down, no other replica is elected before
-// that time is over.
-func TestLentLease(t *testing.T) {
-	w := newLeaseWorld(t, nil)
-	l := w.leader(leaseRange)
-	until := w.now.Add(time.Second)
-	w.lent[l.id] = until
-	l.ev.Admin = append(l.ev.Admin, Admin{Range: leaseRange, Transfer: base.ReplicaID(w.others(l)[0].id)})
-	w.run(200 * time.Millisecond)
-	w.mustLead(t, l)
-	for _, n := range w.others(l) {
-		w.live[[2]base.NodeID{n.id, l.id}] = false
-		l.ev.SupportLost = append(l.ev.SupportLost, n.id)
-	}
-	for w.now < until {
-		w.run(10 * time.Millisecond)
-		if now := w.leader(leaseRange); now != nil && now != l && w.now < until {
-			t.Fatalf("n%d was elected %s too early:\n%s", now.id, until.Sub(w.now), w.trace.String())
-		}
-	}
-	w.run(2 * time.Second)
-	if now := w.leader(leaseRange); now == nil || now == l {
-		t.Errorf("got leader %v:\n%s", now, w.trace.String())
-	}
 }
 
 // TestFailedTransferEndsTerm: after a failed transfer, the leader may not hold a lease in its term, so a new

@@ -1,6 +1,9 @@
 package raftgroup
 
 import (
+	"fmt"
+	"slices"
+
 	"go.etcd.io/raft/v3/quorum"
 
 	"github.com/cairndb/cairn/internal/base"
@@ -13,10 +16,12 @@ type Supports interface {
 	Support(base.NodeID) (support.Token, base.Instant)
 	// Asks reports whether this node requests support. It does not while its disk is stalled.
 	Asks() bool
-	// Lent returns the time until which another process may act on the lease that this node has for a range. 0: none does.
+	// Lent returns the time until which a storage agent may act on a lease of the range.
 	Lent(base.RangeID) base.Instant
-	// EndLease tells that the lease of a term has ended, so that nothing more is lent of it.
-	EndLease(id base.RangeID, term uint64)
+	// EndLease revokes the lease of a range at once, so that Lent no longer grows.
+	EndLease(base.RangeID)
+	// Detached reports whether this node's storage agent for a shard group is unreachable.
+	Detached(group string) bool
 }
 
 // LeaseView is a leader's lease as readers see it: the configuration and the followers' promises. Until the time returned by
@@ -40,6 +45,18 @@ type Fortification struct {
 // a joint configuration, both halves need a quorum. It returns Never if the leader is a quorum on its own.
 func (v *LeaseView) Until(s Supports) base.Instant {
 	return base.Instant(v.voters.CommittedIndex(supportTimes{v, s}))
+}
+
+// Basis identifies the promises on which the lease rests. Leases of one node with the same basis always have the same Until.
+func (v *LeaseView) Basis() string {
+	var halves [2][]string
+	for i, voters := range v.voters {
+		for _, id := range voters.Slice() {
+			halves[i] = append(halves[i], fmt.Sprint(id == uint64(v.Replica), v.fortifications[id]))
+		}
+		slices.Sort(halves[i])
+	}
+	return fmt.Sprint(halves)
 }
 
 // supportTimes passes each replica's support expiration to quorum.CommittedIndex, which returns the latest time that a

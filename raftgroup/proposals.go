@@ -211,7 +211,7 @@ func (l *Loop) rejectOtherTerms(g *group, ps []Proposal) []Proposal {
 }
 
 func (l *Loop) stepChange(g *group, p *Proposal) {
-	if g.proposals.lastConfChange > g.applied {
+	if g.proposals.lastConfChange > g.applied || l.lentBeyondLease(g) {
 		l.fail(p.ID, &base.Throttled{What: "membership changes of " + g.id.String(), RetryAfter: l.cfg.TickInterval})
 		return
 	}

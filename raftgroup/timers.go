@@ -164,7 +164,9 @@ func (l *Loop) onElectionTimeout(g *group) {
 		l.restartElection(g)
 		return
 	}
-	l.campaignOrQueue(g)
+	if !l.deferCampaign(g) {
+		l.campaignOrQueue(g)
+	}
 }
 
 // probeMembership detects that this replica was removed but missed the message that says so. Such a replica hears from

@@ -27,8 +27,10 @@ const (
 type AttachRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Session       uint64                 `protobuf:"varint,2,opt,name=session,proto3" json:"session,omitempty"` // differs for each call
+	Session       uint64                 `protobuf:"varint,2,opt,name=session,proto3" json:"session,omitempty"` // grows with each call
 	Group         string                 `protobuf:"bytes,3,opt,name=group,proto3" json:"group,omitempty"`
+	Versions      []uint32               `protobuf:"varint,4,rep,packed,name=versions,proto3" json:"versions,omitempty"` // of the protocol, that the node supports
+	Features      []string               `protobuf:"bytes,5,rep,name=features,proto3" json:"features,omitempty"`         // optional parts that the node supports
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -84,9 +86,25 @@ func (x *AttachRequest) GetGroup() string {
 	return ""
 }
 
+func (x *AttachRequest) GetVersions() []uint32 {
+	if x != nil {
+		return x.Versions
+	}
+	return nil
+}
+
+func (x *AttachRequest) GetFeatures() []string {
+	if x != nil {
+		return x.Features
+	}
+	return nil
+}
+
 type AttachResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Now           uint64                 `protobuf:"varint,1,opt,name=now,proto3" json:"now,omitempty"` // the agent's clock, which has to be the node's
+	Now           uint64                 `protobuf:"varint,1,opt,name=now,proto3" json:"now,omitempty"`          // the agent's clock, which must be the node's
+	Version       uint32                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`  // chosen from the request
+	Features      []string               `protobuf:"bytes,3,rep,name=features,proto3" json:"features,omitempty"` // those of the request that the agent supports
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -128,91 +146,33 @@ func (x *AttachResponse) GetNow() uint64 {
 	return 0
 }
 
-type DetachRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DetachRequest) Reset() {
-	*x = DetachRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[2]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DetachRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DetachRequest) ProtoMessage() {}
-
-func (x *DetachRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[2]
+func (x *AttachResponse) GetVersion() uint32 {
 	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
+		return x.Version
 	}
-	return mi.MessageOf(x)
+	return 0
 }
 
-// Deprecated: Use DetachRequest.ProtoReflect.Descriptor instead.
-func (*DetachRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{2}
-}
-
-type DetachResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *DetachResponse) Reset() {
-	*x = DetachResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *DetachResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*DetachResponse) ProtoMessage() {}
-
-func (x *DetachResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[3]
+func (x *AttachResponse) GetFeatures() []string {
 	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
+		return x.Features
 	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use DetachResponse.ProtoReflect.Descriptor instead.
-func (*DetachResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{3}
+	return nil
 }
 
 type LendRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Session       uint64                 `protobuf:"varint,1,opt,name=session,proto3" json:"session,omitempty"`
-	Number        uint64                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
-	Until         uint64                 `protobuf:"varint,3,opt,name=until,proto3" json:"until,omitempty"`    // for all copies that may serve
-	Changes       []*Right               `protobuf:"bytes,4,rep,name=changes,proto3" json:"changes,omitempty"` // since the previous call
+	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`                           // counts the calls of a session, from 1
+	Until         uint64                 `protobuf:"varint,2,opt,name=until,proto3" json:"until,omitempty"`                             // deadline of all rights; may be earlier than the previous one
+	Changes       []*Right               `protobuf:"bytes,3,rep,name=changes,proto3" json:"changes,omitempty"`                          // since the previous call
+	HandedOver    bool                   `protobuf:"varint,4,opt,name=handed_over,json=handedOver,proto3" json:"handed_over,omitempty"` // answers LendResponse.stopping: the database may stop now
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LendRequest) Reset() {
 	*x = LendRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[4]
+	mi := &file_api_agentpb_agent_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -224,7 +184,7 @@ func (x *LendRequest) String() string {
 func (*LendRequest) ProtoMessage() {}
 
 func (x *LendRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[4]
+	mi := &file_api_agentpb_agent_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -237,14 +197,7 @@ func (x *LendRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendRequest.ProtoReflect.Descriptor instead.
 func (*LendRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{4}
-}
-
-func (x *LendRequest) GetSession() uint64 {
-	if x != nil {
-		return x.Session
-	}
-	return 0
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *LendRequest) GetNumber() uint64 {
@@ -268,6 +221,13 @@ func (x *LendRequest) GetChanges() []*Right {
 	return nil
 }
 
+func (x *LendRequest) GetHandedOver() bool {
+	if x != nil {
+		return x.HandedOver
+	}
+	return false
+}
+
 // Right is the right of a shard's copy to serve clients.
 type Right struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -279,7 +239,7 @@ type Right struct {
 
 func (x *Right) Reset() {
 	*x = Right{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[5]
+	mi := &file_api_agentpb_agent_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -291,7 +251,7 @@ func (x *Right) String() string {
 func (*Right) ProtoMessage() {}
 
 func (x *Right) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[5]
+	mi := &file_api_agentpb_agent_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -304,7 +264,7 @@ func (x *Right) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Right.ProtoReflect.Descriptor instead.
 func (*Right) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{5}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Right) GetShard() uint32 {
@@ -331,7 +291,7 @@ type LendResponse struct {
 
 func (x *LendResponse) Reset() {
 	*x = LendResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[6]
+	mi := &file_api_agentpb_agent_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -343,7 +303,7 @@ func (x *LendResponse) String() string {
 func (*LendResponse) ProtoMessage() {}
 
 func (x *LendResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[6]
+	mi := &file_api_agentpb_agent_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -356,7 +316,7 @@ func (x *LendResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LendResponse.ProtoReflect.Descriptor instead.
 func (*LendResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{6}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *LendResponse) GetLoads() []*Load {
@@ -384,7 +344,7 @@ type Load struct {
 
 func (x *Load) Reset() {
 	*x = Load{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[7]
+	mi := &file_api_agentpb_agent_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -396,7 +356,7 @@ func (x *Load) String() string {
 func (*Load) ProtoMessage() {}
 
 func (x *Load) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[7]
+	mi := &file_api_agentpb_agent_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -409,7 +369,7 @@ func (x *Load) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Load.ProtoReflect.Descriptor instead.
 func (*Load) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{7}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Load) GetShard() uint32 {
@@ -440,7 +400,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[8]
+	mi := &file_api_agentpb_agent_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -452,7 +412,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[8]
+	mi := &file_api_agentpb_agent_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -465,7 +425,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{8}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Member) GetReplica() uint64 {
@@ -528,7 +488,7 @@ type Copy struct {
 
 func (x *Copy) Reset() {
 	*x = Copy{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[9]
+	mi := &file_api_agentpb_agent_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -540,7 +500,7 @@ func (x *Copy) String() string {
 func (*Copy) ProtoMessage() {}
 
 func (x *Copy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[9]
+	mi := &file_api_agentpb_agent_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -553,7 +513,7 @@ func (x *Copy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copy.ProtoReflect.Descriptor instead.
 func (*Copy) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{9}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Copy) GetGroup() string {
@@ -639,7 +599,7 @@ type Held struct {
 
 func (x *Held) Reset() {
 	*x = Held{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[10]
+	mi := &file_api_agentpb_agent_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -651,7 +611,7 @@ func (x *Held) String() string {
 func (*Held) ProtoMessage() {}
 
 func (x *Held) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[10]
+	mi := &file_api_agentpb_agent_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -664,7 +624,7 @@ func (x *Held) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Held.ProtoReflect.Descriptor instead.
 func (*Held) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{10}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Held) GetPosition() *metapb.ShardPosition {
@@ -712,7 +672,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[11]
+	mi := &file_api_agentpb_agent_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -724,7 +684,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[11]
+	mi := &file_api_agentpb_agent_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -737,7 +697,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{11}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *FenceRequest) GetShard() uint32 {
@@ -763,7 +723,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[12]
+	mi := &file_api_agentpb_agent_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -775,7 +735,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[12]
+	mi := &file_api_agentpb_agent_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -788,7 +748,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{12}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *FenceResponse) GetHeld() *Held {
@@ -807,7 +767,7 @@ type FollowRequest struct {
 
 func (x *FollowRequest) Reset() {
 	*x = FollowRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[13]
+	mi := &file_api_agentpb_agent_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -819,7 +779,7 @@ func (x *FollowRequest) String() string {
 func (*FollowRequest) ProtoMessage() {}
 
 func (x *FollowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[13]
+	mi := &file_api_agentpb_agent_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -832,7 +792,7 @@ func (x *FollowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowRequest.ProtoReflect.Descriptor instead.
 func (*FollowRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{13}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *FollowRequest) GetCopy() *Copy {
@@ -850,7 +810,7 @@ type FollowResponse struct {
 
 func (x *FollowResponse) Reset() {
 	*x = FollowResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[14]
+	mi := &file_api_agentpb_agent_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -862,7 +822,7 @@ func (x *FollowResponse) String() string {
 func (*FollowResponse) ProtoMessage() {}
 
 func (x *FollowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[14]
+	mi := &file_api_agentpb_agent_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -875,7 +835,7 @@ func (x *FollowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowResponse.ProtoReflect.Descriptor instead.
 func (*FollowResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{14}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{12}
 }
 
 type LeadRequest struct {
@@ -887,7 +847,7 @@ type LeadRequest struct {
 
 func (x *LeadRequest) Reset() {
 	*x = LeadRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[15]
+	mi := &file_api_agentpb_agent_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -899,7 +859,7 @@ func (x *LeadRequest) String() string {
 func (*LeadRequest) ProtoMessage() {}
 
 func (x *LeadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[15]
+	mi := &file_api_agentpb_agent_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -912,7 +872,7 @@ func (x *LeadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeadRequest.ProtoReflect.Descriptor instead.
 func (*LeadRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{15}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *LeadRequest) GetCopy() *Copy {
@@ -930,7 +890,7 @@ type LeadResponse struct {
 
 func (x *LeadResponse) Reset() {
 	*x = LeadResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[16]
+	mi := &file_api_agentpb_agent_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -942,7 +902,7 @@ func (x *LeadResponse) String() string {
 func (*LeadResponse) ProtoMessage() {}
 
 func (x *LeadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[16]
+	mi := &file_api_agentpb_agent_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -955,7 +915,7 @@ func (x *LeadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeadResponse.ProtoReflect.Descriptor instead.
 func (*LeadResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{16}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{14}
 }
 
 type ConfirmRequest struct {
@@ -967,7 +927,7 @@ type ConfirmRequest struct {
 
 func (x *ConfirmRequest) Reset() {
 	*x = ConfirmRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[17]
+	mi := &file_api_agentpb_agent_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -979,7 +939,7 @@ func (x *ConfirmRequest) String() string {
 func (*ConfirmRequest) ProtoMessage() {}
 
 func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[17]
+	mi := &file_api_agentpb_agent_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -992,7 +952,7 @@ func (x *ConfirmRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmRequest.ProtoReflect.Descriptor instead.
 func (*ConfirmRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{17}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ConfirmRequest) GetCopy() *Copy {
@@ -1010,7 +970,7 @@ type ConfirmResponse struct {
 
 func (x *ConfirmResponse) Reset() {
 	*x = ConfirmResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[18]
+	mi := &file_api_agentpb_agent_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1022,7 +982,7 @@ func (x *ConfirmResponse) String() string {
 func (*ConfirmResponse) ProtoMessage() {}
 
 func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[18]
+	mi := &file_api_agentpb_agent_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1035,7 +995,7 @@ func (x *ConfirmResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConfirmResponse.ProtoReflect.Descriptor instead.
 func (*ConfirmResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{18}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{16}
 }
 
 type YieldRequest struct {
@@ -1049,7 +1009,7 @@ type YieldRequest struct {
 
 func (x *YieldRequest) Reset() {
 	*x = YieldRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[19]
+	mi := &file_api_agentpb_agent_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1061,7 +1021,7 @@ func (x *YieldRequest) String() string {
 func (*YieldRequest) ProtoMessage() {}
 
 func (x *YieldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[19]
+	mi := &file_api_agentpb_agent_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1074,7 +1034,7 @@ func (x *YieldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use YieldRequest.ProtoReflect.Descriptor instead.
 func (*YieldRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{19}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *YieldRequest) GetShard() uint32 {
@@ -1107,7 +1067,7 @@ type YieldResponse struct {
 
 func (x *YieldResponse) Reset() {
 	*x = YieldResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[20]
+	mi := &file_api_agentpb_agent_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1119,7 +1079,7 @@ func (x *YieldResponse) String() string {
 func (*YieldResponse) ProtoMessage() {}
 
 func (x *YieldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[20]
+	mi := &file_api_agentpb_agent_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1132,7 +1092,7 @@ func (x *YieldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use YieldResponse.ProtoReflect.Descriptor instead.
 func (*YieldResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{20}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *YieldResponse) GetPosition() *metapb.ShardPosition {
@@ -1151,7 +1111,7 @@ type DropRequest struct {
 
 func (x *DropRequest) Reset() {
 	*x = DropRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[21]
+	mi := &file_api_agentpb_agent_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1163,7 +1123,7 @@ func (x *DropRequest) String() string {
 func (*DropRequest) ProtoMessage() {}
 
 func (x *DropRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[21]
+	mi := &file_api_agentpb_agent_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1176,7 +1136,7 @@ func (x *DropRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropRequest.ProtoReflect.Descriptor instead.
 func (*DropRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{21}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DropRequest) GetShard() uint32 {
@@ -1194,7 +1154,7 @@ type DropResponse struct {
 
 func (x *DropResponse) Reset() {
 	*x = DropResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[22]
+	mi := &file_api_agentpb_agent_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1206,7 +1166,7 @@ func (x *DropResponse) String() string {
 func (*DropResponse) ProtoMessage() {}
 
 func (x *DropResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[22]
+	mi := &file_api_agentpb_agent_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1219,7 +1179,7 @@ func (x *DropResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropResponse.ProtoReflect.Descriptor instead.
 func (*DropResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{22}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{20}
 }
 
 type StatusRequest struct {
@@ -1231,7 +1191,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[23]
+	mi := &file_api_agentpb_agent_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1243,7 +1203,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[23]
+	mi := &file_api_agentpb_agent_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1256,7 +1216,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{23}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *StatusRequest) GetShards() []uint32 {
@@ -1275,7 +1235,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[24]
+	mi := &file_api_agentpb_agent_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1287,7 +1247,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[24]
+	mi := &file_api_agentpb_agent_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1300,7 +1260,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{24}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *StatusResponse) GetCopies() []*CopyStatus {
@@ -1328,7 +1288,7 @@ type CopyStatus struct {
 
 func (x *CopyStatus) Reset() {
 	*x = CopyStatus{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[25]
+	mi := &file_api_agentpb_agent_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1340,7 +1300,7 @@ func (x *CopyStatus) String() string {
 func (*CopyStatus) ProtoMessage() {}
 
 func (x *CopyStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[25]
+	mi := &file_api_agentpb_agent_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1353,7 +1313,7 @@ func (x *CopyStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CopyStatus.ProtoReflect.Descriptor instead.
 func (*CopyStatus) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{25}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CopyStatus) GetShard() uint32 {
@@ -1437,7 +1397,7 @@ type Follower struct {
 
 func (x *Follower) Reset() {
 	*x = Follower{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[26]
+	mi := &file_api_agentpb_agent_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1449,7 +1409,7 @@ func (x *Follower) String() string {
 func (*Follower) ProtoMessage() {}
 
 func (x *Follower) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[26]
+	mi := &file_api_agentpb_agent_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1462,7 +1422,7 @@ func (x *Follower) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Follower.ProtoReflect.Descriptor instead.
 func (*Follower) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{26}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Follower) GetReplica() uint64 {
@@ -1494,7 +1454,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	mi := &file_api_agentpb_agent_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1506,7 +1466,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[27]
+	mi := &file_api_agentpb_agent_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1519,7 +1479,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{27}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{25}
 }
 
 type WatchResponse struct {
@@ -1531,7 +1491,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	mi := &file_api_agentpb_agent_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1543,7 +1503,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[28]
+	mi := &file_api_agentpb_agent_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1556,7 +1516,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{28}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *WatchResponse) GetShards() []uint32 {
@@ -1574,7 +1534,7 @@ type LatencyRequest struct {
 
 func (x *LatencyRequest) Reset() {
 	*x = LatencyRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	mi := &file_api_agentpb_agent_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1586,7 +1546,7 @@ func (x *LatencyRequest) String() string {
 func (*LatencyRequest) ProtoMessage() {}
 
 func (x *LatencyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[29]
+	mi := &file_api_agentpb_agent_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1599,7 +1559,7 @@ func (x *LatencyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyRequest.ProtoReflect.Descriptor instead.
 func (*LatencyRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{29}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{27}
 }
 
 type LatencyResponse struct {
@@ -1611,7 +1571,7 @@ type LatencyResponse struct {
 
 func (x *LatencyResponse) Reset() {
 	*x = LatencyResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[30]
+	mi := &file_api_agentpb_agent_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1623,7 +1583,7 @@ func (x *LatencyResponse) String() string {
 func (*LatencyResponse) ProtoMessage() {}
 
 func (x *LatencyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[30]
+	mi := &file_api_agentpb_agent_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1636,7 +1596,7 @@ func (x *LatencyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatencyResponse.ProtoReflect.Descriptor instead.
 func (*LatencyResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{30}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *LatencyResponse) GetMicros() int64 {
@@ -1655,7 +1615,7 @@ type LimitCopyingRequest struct {
 
 func (x *LimitCopyingRequest) Reset() {
 	*x = LimitCopyingRequest{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	mi := &file_api_agentpb_agent_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1667,7 +1627,7 @@ func (x *LimitCopyingRequest) String() string {
 func (*LimitCopyingRequest) ProtoMessage() {}
 
 func (x *LimitCopyingRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	mi := &file_api_agentpb_agent_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1680,7 +1640,7 @@ func (x *LimitCopyingRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitCopyingRequest.ProtoReflect.Descriptor instead.
 func (*LimitCopyingRequest) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{31}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *LimitCopyingRequest) GetBytesPerSecond() int64 {
@@ -1698,7 +1658,7 @@ type LimitCopyingResponse struct {
 
 func (x *LimitCopyingResponse) Reset() {
 	*x = LimitCopyingResponse{}
-	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	mi := &file_api_agentpb_agent_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1710,7 +1670,7 @@ func (x *LimitCopyingResponse) String() string {
 func (*LimitCopyingResponse) ProtoMessage() {}
 
 func (x *LimitCopyingResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	mi := &file_api_agentpb_agent_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1723,27 +1683,30 @@ func (x *LimitCopyingResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitCopyingResponse.ProtoReflect.Descriptor instead.
 func (*LimitCopyingResponse) Descriptor() ([]byte, []int) {
-	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{32}
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{30}
 }
 
 var File_api_agentpb_agent_proto protoreflect.FileDescriptor
 
 const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/agentpb/agent.proto\x12\x0ecairn.agent.v1\x1a\x15api/metapb/meta.proto\"X\n" +
+	"\x17api/agentpb/agent.proto\x12\x0ecairn.agent.v1\x1a\x15api/metapb/meta.proto\"\x90\x01\n" +
 	"\rAttachRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12\x14\n" +
-	"\x05group\x18\x03 \x01(\tR\x05group\"\"\n" +
+	"\x05group\x18\x03 \x01(\tR\x05group\x12\x1a\n" +
+	"\bversions\x18\x04 \x03(\rR\bversions\x12\x1a\n" +
+	"\bfeatures\x18\x05 \x03(\tR\bfeatures\"X\n" +
 	"\x0eAttachResponse\x12\x10\n" +
-	"\x03now\x18\x01 \x01(\x04R\x03now\"\x0f\n" +
-	"\rDetachRequest\"\x10\n" +
-	"\x0eDetachResponse\"\x86\x01\n" +
-	"\vLendRequest\x12\x18\n" +
-	"\asession\x18\x01 \x01(\x04R\asession\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\x04R\x06number\x12\x14\n" +
-	"\x05until\x18\x03 \x01(\x04R\x05until\x12/\n" +
-	"\achanges\x18\x04 \x03(\v2\x15.cairn.agent.v1.RightR\achanges\"3\n" +
+	"\x03now\x18\x01 \x01(\x04R\x03now\x12\x18\n" +
+	"\aversion\x18\x02 \x01(\rR\aversion\x12\x1a\n" +
+	"\bfeatures\x18\x03 \x03(\tR\bfeatures\"\x8d\x01\n" +
+	"\vLendRequest\x12\x16\n" +
+	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
+	"\x05until\x18\x02 \x01(\x04R\x05until\x12/\n" +
+	"\achanges\x18\x03 \x03(\v2\x15.cairn.agent.v1.RightR\achanges\x12\x1f\n" +
+	"\vhanded_over\x18\x04 \x01(\bR\n" +
+	"handedOver\"3\n" +
 	"\x05Right\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"V\n" +
@@ -1834,10 +1797,9 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06micros\x18\x01 \x01(\x03R\x06micros\"?\n" +
 	"\x13LimitCopyingRequest\x12(\n" +
 	"\x10bytes_per_second\x18\x01 \x01(\x03R\x0ebytesPerSecond\"\x16\n" +
-	"\x14LimitCopyingResponse2\xbb\a\n" +
+	"\x14LimitCopyingResponse2\xf2\x06\n" +
 	"\x05Agent\x12G\n" +
-	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12G\n" +
-	"\x06Detach\x12\x1d.cairn.agent.v1.DetachRequest\x1a\x1e.cairn.agent.v1.DetachResponse\x12A\n" +
+	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12A\n" +
 	"\x04Lend\x12\x1b.cairn.agent.v1.LendRequest\x1a\x1c.cairn.agent.v1.LendResponse\x12D\n" +
 	"\x05Fence\x12\x1c.cairn.agent.v1.FenceRequest\x1a\x1d.cairn.agent.v1.FenceResponse\x12G\n" +
 	"\x06Follow\x12\x1d.cairn.agent.v1.FollowRequest\x1a\x1e.cairn.agent.v1.FollowResponse\x12A\n" +
@@ -1862,87 +1824,83 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(*AttachRequest)(nil),        // 0: cairn.agent.v1.AttachRequest
 	(*AttachResponse)(nil),       // 1: cairn.agent.v1.AttachResponse
-	(*DetachRequest)(nil),        // 2: cairn.agent.v1.DetachRequest
-	(*DetachResponse)(nil),       // 3: cairn.agent.v1.DetachResponse
-	(*LendRequest)(nil),          // 4: cairn.agent.v1.LendRequest
-	(*Right)(nil),                // 5: cairn.agent.v1.Right
-	(*LendResponse)(nil),         // 6: cairn.agent.v1.LendResponse
-	(*Load)(nil),                 // 7: cairn.agent.v1.Load
-	(*Member)(nil),               // 8: cairn.agent.v1.Member
-	(*Copy)(nil),                 // 9: cairn.agent.v1.Copy
-	(*Held)(nil),                 // 10: cairn.agent.v1.Held
-	(*FenceRequest)(nil),         // 11: cairn.agent.v1.FenceRequest
-	(*FenceResponse)(nil),        // 12: cairn.agent.v1.FenceResponse
-	(*FollowRequest)(nil),        // 13: cairn.agent.v1.FollowRequest
-	(*FollowResponse)(nil),       // 14: cairn.agent.v1.FollowResponse
-	(*LeadRequest)(nil),          // 15: cairn.agent.v1.LeadRequest
-	(*LeadResponse)(nil),         // 16: cairn.agent.v1.LeadResponse
-	(*ConfirmRequest)(nil),       // 17: cairn.agent.v1.ConfirmRequest
-	(*ConfirmResponse)(nil),      // 18: cairn.agent.v1.ConfirmResponse
-	(*YieldRequest)(nil),         // 19: cairn.agent.v1.YieldRequest
-	(*YieldResponse)(nil),        // 20: cairn.agent.v1.YieldResponse
-	(*DropRequest)(nil),          // 21: cairn.agent.v1.DropRequest
-	(*DropResponse)(nil),         // 22: cairn.agent.v1.DropResponse
-	(*StatusRequest)(nil),        // 23: cairn.agent.v1.StatusRequest
-	(*StatusResponse)(nil),       // 24: cairn.agent.v1.StatusResponse
-	(*CopyStatus)(nil),           // 25: cairn.agent.v1.CopyStatus
-	(*Follower)(nil),             // 26: cairn.agent.v1.Follower
-	(*WatchRequest)(nil),         // 27: cairn.agent.v1.WatchRequest
-	(*WatchResponse)(nil),        // 28: cairn.agent.v1.WatchResponse
-	(*LatencyRequest)(nil),       // 29: cairn.agent.v1.LatencyRequest
-	(*LatencyResponse)(nil),      // 30: cairn.agent.v1.LatencyResponse
-	(*LimitCopyingRequest)(nil),  // 31: cairn.agent.v1.LimitCopyingRequest
-	(*LimitCopyingResponse)(nil), // 32: cairn.agent.v1.LimitCopyingResponse
-	(*metapb.ShardPosition)(nil), // 33: cairn.meta.v1.ShardPosition
+	(*LendRequest)(nil),          // 2: cairn.agent.v1.LendRequest
+	(*Right)(nil),                // 3: cairn.agent.v1.Right
+	(*LendResponse)(nil),         // 4: cairn.agent.v1.LendResponse
+	(*Load)(nil),                 // 5: cairn.agent.v1.Load
+	(*Member)(nil),               // 6: cairn.agent.v1.Member
+	(*Copy)(nil),                 // 7: cairn.agent.v1.Copy
+	(*Held)(nil),                 // 8: cairn.agent.v1.Held
+	(*FenceRequest)(nil),         // 9: cairn.agent.v1.FenceRequest
+	(*FenceResponse)(nil),        // 10: cairn.agent.v1.FenceResponse
+	(*FollowRequest)(nil),        // 11: cairn.agent.v1.FollowRequest
+	(*FollowResponse)(nil),       // 12: cairn.agent.v1.FollowResponse
+	(*LeadRequest)(nil),          // 13: cairn.agent.v1.LeadRequest
+	(*LeadResponse)(nil),         // 14: cairn.agent.v1.LeadResponse
+	(*ConfirmRequest)(nil),       // 15: cairn.agent.v1.ConfirmRequest
+	(*ConfirmResponse)(nil),      // 16: cairn.agent.v1.ConfirmResponse
+	(*YieldRequest)(nil),         // 17: cairn.agent.v1.YieldRequest
+	(*YieldResponse)(nil),        // 18: cairn.agent.v1.YieldResponse
+	(*DropRequest)(nil),          // 19: cairn.agent.v1.DropRequest
+	(*DropResponse)(nil),         // 20: cairn.agent.v1.DropResponse
+	(*StatusRequest)(nil),        // 21: cairn.agent.v1.StatusRequest
+	(*StatusResponse)(nil),       // 22: cairn.agent.v1.StatusResponse
+	(*CopyStatus)(nil),           // 23: cairn.agent.v1.CopyStatus
+	(*Follower)(nil),             // 24: cairn.agent.v1.Follower
+	(*WatchRequest)(nil),         // 25: cairn.agent.v1.WatchRequest
+	(*WatchResponse)(nil),        // 26: cairn.agent.v1.WatchResponse
+	(*LatencyRequest)(nil),       // 27: cairn.agent.v1.LatencyRequest
+	(*LatencyResponse)(nil),      // 28: cairn.agent.v1.LatencyResponse
+	(*LimitCopyingRequest)(nil),  // 29: cairn.agent.v1.LimitCopyingRequest
+	(*LimitCopyingResponse)(nil), // 30: cairn.agent.v1.LimitCopyingResponse
+	(*metapb.ShardPosition)(nil), // 31: cairn.meta.v1.ShardPosition
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
-	5,  // 0: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
-	7,  // 1: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
-	8,  // 2: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
-	8,  // 3: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	33, // 4: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	33, // 5: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
-	10, // 6: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
-	9,  // 7: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
-	9,  // 8: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
-	9,  // 9: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
-	8,  // 10: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	33, // 11: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	25, // 12: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
-	10, // 13: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
-	26, // 14: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
+	3,  // 0: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
+	5,  // 1: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
+	6,  // 2: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
+	6,  // 3: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
+	31, // 4: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	31, // 5: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	8,  // 6: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
+	7,  // 7: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
+	7,  // 8: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
+	7,  // 9: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
+	6,  // 10: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
+	31, // 11: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	23, // 12: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
+	8,  // 13: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
+	24, // 14: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
 	0,  // 15: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	2,  // 16: cairn.agent.v1.Agent.Detach:input_type -> cairn.agent.v1.DetachRequest
-	4,  // 17: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	11, // 18: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	13, // 19: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	15, // 20: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	17, // 21: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	19, // 22: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	21, // 23: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	23, // 24: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	27, // 25: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	29, // 26: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	31, // 27: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	1,  // 28: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	3,  // 29: cairn.agent.v1.Agent.Detach:output_type -> cairn.agent.v1.DetachResponse
-	6,  // 30: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	12, // 31: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	14, // 32: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	16, // 33: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	18, // 34: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	20, // 35: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	22, // 36: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	24, // 37: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	28, // 38: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	30, // 39: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	32, // 40: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	28, // [28:41] is the sub-list for method output_type
-	15, // [15:28] is the sub-list for method input_type
+	2,  // 16: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	9,  // 17: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	11, // 18: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	13, // 19: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	15, // 20: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	17, // 21: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	19, // 22: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	21, // 23: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	25, // 24: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	27, // 25: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	29, // 26: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	1,  // 27: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	4,  // 28: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	10, // 29: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	12, // 30: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	14, // 31: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	16, // 32: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	18, // 33: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	20, // 34: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	22, // 35: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	26, // 36: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	28, // 37: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	30, // 38: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	27, // [27:39] is the sub-list for method output_type
+	15, // [15:27] is the sub-list for method input_type
 	15, // [15:15] is the sub-list for extension type_name
 	15, // [15:15] is the sub-list for extension extendee
 	0,  // [0:15] is the sub-list for field type_name
@@ -1959,7 +1917,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

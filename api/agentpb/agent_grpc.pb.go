@@ -22,7 +22,6 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	Agent_Attach_FullMethodName       = "/cairn.agent.v1.Agent/Attach"
-	Agent_Detach_FullMethodName       = "/cairn.agent.v1.Agent/Detach"
 	Agent_Lend_FullMethodName         = "/cairn.agent.v1.Agent/Lend"
 	Agent_Fence_FullMethodName        = "/cairn.agent.v1.Agent/Fence"
 	Agent_Follow_FullMethodName       = "/cairn.agent.v1.Agent/Follow"
@@ -40,19 +39,12 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Agent is served by the database, on a Unix socket that only the Cairn node of the same machine may open. Go programs use shard.Serve. The last seven
-// calls are the methods of shard.Storage, which documents them; the others decide when a copy may serve clients.
-//
-// Times are readings of this machine's CLOCK_BOOTTIME in nanoseconds, so the agent needs no message to know that its time is over. Its rights to serve also end
-// when it closes the connection, or its process ends.
+// Agent is served by the database on a Unix socket, and called by the Cairn node of the same machine. docs/agents.md has the rules of the protocol.
+// shard.Storage documents the calls from Fence to Status. Times are readings of CLOCK_BOOTTIME in nanoseconds.
 type AgentClient interface {
-	// Attach is the first call of a node, and the first after a lost connection. It ends all rights to serve. An agent that has just started refuses all other
-	// calls with FAILED_PRECONDITION, and so the node learns of the restart. An agent belongs to one node.
+	// Attach starts a session, and ends all rights and calls of the previous one. All other calls name their session in the header cairn-session.
 	Attach(ctx context.Context, in *AttachRequest, opts ...grpc.CallOption) (*AttachResponse, error)
-	// Detach ends all rights to serve.
-	Detach(ctx context.Context, in *DetachRequest, opts ...grpc.CallOption) (*DetachResponse, error)
-	// Lend lets copies serve clients until a time, or ends that right. A copy that leads serves only while that holds: check it before each write, and before and after
-	// each read. The agent ignores a call whose session is not the last one that attached, or whose number is not higher than the last.
+	// Lend changes the set of copies that may serve clients, and their deadline.
 	Lend(ctx context.Context, in *LendRequest, opts ...grpc.CallOption) (*LendResponse, error)
 	Fence(ctx context.Context, in *FenceRequest, opts ...grpc.CallOption) (*FenceResponse, error)
 	Follow(ctx context.Context, in *FollowRequest, opts ...grpc.CallOption) (*FollowResponse, error)
@@ -63,7 +55,7 @@ type AgentClient interface {
 	Status(ctx context.Context, in *StatusRequest, opts ...grpc.CallOption) (*StatusResponse, error)
 	// Watch reports the copies whose status the node should read (shard.Copy.Notify).
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
-	// Latency and LimitCopying are optional (shard.Throttler): an agent may return UNIMPLEMENTED.
+	// Latency and LimitCopying are the feature "throttle" (shard.Throttler).
 	Latency(ctx context.Context, in *LatencyRequest, opts ...grpc.CallOption) (*LatencyResponse, error)
 	LimitCopying(ctx context.Context, in *LimitCopyingRequest, opts ...grpc.CallOption) (*LimitCopyingResponse, error)
 }
@@ -80,16 +72,6 @@ func (c *agentClient) Attach(ctx context.Context, in *AttachRequest, opts ...grp
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(AttachResponse)
 	err := c.cc.Invoke(ctx, Agent_Attach_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *agentClient) Detach(ctx context.Context, in *DetachRequest, opts ...grpc.CallOption) (*DetachResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(DetachResponse)
-	err := c.cc.Invoke(ctx, Agent_Detach_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -219,19 +201,12 @@ func (c *agentClient) LimitCopying(ctx context.Context, in *LimitCopyingRequest,
 // All implementations must embed UnimplementedAgentServer
 // for forward compatibility.
 //
-// Agent is served by the database, on a Unix socket that only the Cairn node of the same machine may open. Go programs use shard.Serve. The last seven
-// calls are the methods of shard.Storage, which documents them; the others decide when a copy may serve clients.
-//
-// Times are readings of this machine's CLOCK_BOOTTIME in nanoseconds, so the agent needs no message to know that its time is over. Its rights to serve also end
-// when it closes the connection, or its process ends.
+// Agent is served by the database on a Unix socket, and called by the Cairn node of the same machine. docs/agents.md has the rules of the protocol.
+// shard.Storage documents the calls from Fence to Status. Times are readings of CLOCK_BOOTTIME in nanoseconds.
 type AgentServer interface {
-	// Attach is the first call of a node, and the first after a lost connection. It ends all rights to serve. An agent that has just started refuses all other
-	// calls with FAILED_PRECONDITION, and so the node learns of the restart. An agent belongs to one node.
+	// Attach starts a session, and ends all rights and calls of the previous one. All other calls name their session in the header cairn-session.
 	Attach(context.Context, *AttachRequest) (*AttachResponse, error)
-	// Detach ends all rights to serve.
-	Detach(context.Context, *DetachRequest) (*DetachResponse, error)
-	// Lend lets copies serve clients until a time, or ends that right. A copy that leads serves only while that holds: check it before each write, and before and after
-	// each read. The agent ignores a call whose session is not the last one that attached, or whose number is not higher than the last.
+	// Lend changes the set of copies that may serve clients, and their deadline.
 	Lend(context.Context, *LendRequest) (*LendResponse, error)
 	Fence(context.Context, *FenceRequest) (*FenceResponse, error)
 	Follow(context.Context, *FollowRequest) (*FollowResponse, error)
@@ -242,7 +217,7 @@ type AgentServer interface {
 	Status(context.Context, *StatusRequest) (*StatusResponse, error)
 	// Watch reports the copies whose status the node should read (shard.Copy.Notify).
 	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
-	// Latency and LimitCopying are optional (shard.Throttler): an agent may return UNIMPLEMENTED.
+	// Latency and LimitCopying are the feature "throttle" (shard.Throttler).
 	Latency(context.Context, *LatencyRequest) (*LatencyResponse, error)
 	LimitCopying(context.Context, *LimitCopyingRequest) (*LimitCopyingResponse, error)
 	mustEmbedUnimplementedAgentServer()
@@ -257,9 +232,6 @@ type UnimplementedAgentServer struct{}
 
 func (UnimplementedAgentServer) Attach(context.Context, *AttachRequest) (*AttachResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Attach not implemented")
-}
-func (UnimplementedAgentServer) Detach(context.Context, *DetachRequest) (*DetachResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method Detach not implemented")
 }
 func (UnimplementedAgentServer) Lend(context.Context, *LendRequest) (*LendResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Lend not implemented")
@@ -329,24 +301,6 @@ func _Agent_Attach_Handler(srv interface{}, ctx context.Context, dec func(interf
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AgentServer).Attach(ctx, req.(*AttachRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _Agent_Detach_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(DetachRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(AgentServer).Detach(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Agent_Detach_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(AgentServer).Detach(ctx, req.(*DetachRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -552,10 +506,6 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Attach",
 			Handler:    _Agent_Attach_Handler,
-		},
-		{
-			MethodName: "Detach",
-			Handler:    _Agent_Detach_Handler,
 		},
 		{
 			MethodName: "Lend",

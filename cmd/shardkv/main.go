@@ -19,7 +19,7 @@ import (
 	"github.com/cairndb/cairn"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
-	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/shard/agent"
 )
 
 const usage = `shardkv is a small database whose shards Cairn manages.
@@ -64,7 +64,7 @@ func run(ctx context.Context, args []string) error {
 			Logger: slog.New(slog.NewTextHandler(os.Stderr, nil)),
 		}, *group)
 		if *socket != "" {
-			manage = func(ctx context.Context, db *shardkv.DB, _ string) error { return shard.Serve(ctx, *socket, db) }
+			manage = func(ctx context.Context, db *shardkv.DB, _ string) error { return agent.Serve(ctx, *socket, db) }
 		}
 		return serve(ctx, *listen, filepath.Join(*dir, "data"), manage)
 	}

@@ -133,7 +133,7 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 	f := s.facts(c, view.Descriptor, st.Replica, role{st.Term, c.role.leads && view.AppliedTerm == st.Term})
 	next := c.core.Next(f)
 	if !c.core.Serves(f) {
-		c.serving.Store(nil)
+		c.setServing(nil)
 	}
 	c.mu.Unlock()
 	switch next.Action {
@@ -189,7 +189,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 	c.removed = c.removed || ch.Destroyed && !c.retired
 	if ch.Destroyed || ch.Role != raftgroup.Leader {
 		c.handOver.to = 0
-		c.serving.Store(nil)
+		c.setServing(nil)
 	}
 	if c.cancel != nil && (ch.Destroyed || c.role != roleOf(ch)) {
 		c.cancel()
@@ -202,7 +202,7 @@ func (c *localCopy) onStorageEnded() {
 	defer c.mu.Unlock()
 	c.obsolete, c.started, c.status.Leader = true, false, 0
 	c.core.OnRestarted()
-	c.serving.Store(nil)
+	c.setServing(nil)
 	if c.cancel != nil {
 		c.cancel()
 	}

@@ -54,7 +54,7 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 	if !s.acquireSlot(ctx, c) {
 		return nil
 	}
-	c.serving.Store(nil)
+	c.setServing(nil)
 	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
 	defer cancel()
 	at, err := c.group.Storage.Yield(ctx, c.shard, shard.Epoch(f.Descriptor.ShardLeader.Epoch), s.member(c, desc.Replica(f.Descriptor, step.To)))

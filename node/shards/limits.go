@@ -34,15 +34,8 @@ const (
 	idleHandOvers = 32
 	// handOverSlot is the longest time for which a hand-over delays others. After that it waits for its storage, not for the CPU.
 	handOverSlot = 100 * time.Millisecond
-	// maxLent limits how long a storage agent in another process may serve without a new message of this node, and how long a restarted node may have to wait
-	// before it starts. The leases usually end earlier.
-	maxLent = 500 * time.Millisecond
-	// renewLent is the interval at which that time is extended. It leaves at least 100 ms for delays, because leases last for 160 ms at least.
-	renewLent = 40 * time.Millisecond
-	// minLent is the least time for which a lease is lent.
-	minLent = 2 * renewLent
-	// agentTimeout is the time after which an agent that does not answer counts as lost. Others lead its shards then.
-	agentTimeout = time.Second
+	// agentMessageBytes limits an answer of an agent. The status of 100,000 copies fits.
+	agentMessageBytes = 64 << 20
 	// statusTimeout limits a question to the storage about its copies, which it should answer from memory.
 	statusTimeout = 2 * time.Second
 )

@@ -42,7 +42,7 @@ type Group struct {
 	Name     string
 	Endpoint string // where the database's clients and its other nodes reach it
 	Storage  shard.Storage
-	// Socket is the Unix socket of another process with the storage (shard.Serve). Only one of Storage and Socket is set.
+	// Socket is the Unix socket of another process with the storage (agent.Serve). Only one of Storage and Socket is set.
 	Socket string
 }
 
@@ -117,7 +117,7 @@ func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards
 	cfg.Groups = slices.Clone(cfg.Groups)
 	for i := range cfg.Groups {
 		if g := &cfg.Groups[i]; g.Socket != "" {
-			a, err := newAgent(g)
+			a, err := newAgent(g, s)
 			if err != nil {
 				return nil, err
 			}
@@ -161,24 +161,16 @@ func (s *Shards) Start() {
 	}
 }
 
-// Stop stops all work. Calls of the storage are cancelled. No copy leads afterwards.
+// Stop stops all work. Calls of the storage are cancelled. No copy in this process leads afterwards, and those of an agent stop at their deadline.
 func (s *Shards) Stop() {
 	s.mu.Lock()
 	s.running = false
 	for _, c := range s.copies {
-		c.serving.Store(nil)
+		c.setServing(nil)
 	}
 	s.mu.Unlock()
 	s.cancel()
 	s.wg.Wait()
-	if err := EndRights(context.Background(), s.cfg.Groups); err != nil { // before another replica can be elected
-		s.cfg.Logger.Warn("cannot reach the storage agents", "error", err)
-	}
-	for i := range s.cfg.Groups {
-		if a, ok := s.cfg.Groups[i].Storage.(*agent); ok {
-			_ = a.conn.Close() // nothing is left to send
-		}
-	}
 }
 
 // OnReplicaChanged implements store.ReplicaObserver.

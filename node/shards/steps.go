@@ -119,12 +119,9 @@ func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) err
 	c.update(func() {
 		c.started = true
 		if c.core.OnLeading(epoch, goal.Generation); c.core.Serves(f) {
-			c.serving.Store(&serving{epoch: epoch, term: f.Term})
+			c.setServing(&serving{epoch: epoch, term: f.Term})
 		}
 	})
-	if a, ok := c.group.Storage.(*agent); ok {
-		a.signal()
-	}
 	s.observer.OnShardChanged(c.id)
 	return nil
 }

@@ -2,59 +2,141 @@ package store
 
 import (
 	"sync"
+	"time"
 
+	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/lending"
+	"github.com/cairndb/cairn/raftgroup"
 )
 
-// lent records how long the storage agents of this node may act on its leases. Raft's loops keep the promises behind a lease for that long, also if they lose
-// the leadership meanwhile.
-type lent struct {
-	mu sync.Mutex
-	of map[base.RangeID]lentLease
+// lenders connects the loops to the storage agents in other processes.
+type lenders struct {
+	// Fixed before the store starts.
+	byGroup   map[string]*Lender
+	inherited base.Instant // end of all loans that an earlier process may have made
+
+	mu sync.Mutex // guards all lenders, and changes of replica.lease
 }
 
-type lentLease struct {
-	ended uint64 // latest term whose lease has ended
-	until base.Instant
+// Lender lends the store's leases to one storage agent. It keeps a lending.Lender, which documents its methods, in step with the loops. It is safe for
+// concurrent use.
+type Lender struct {
+	s        *Store
+	due      chan struct{} // capacity 1
+	core     *lending.Lender
+	attached bool
 }
 
-// Lend records that an agent may act on a lease until the given time. It returns false, and records nothing, if that lease has ended.
-func (l Lease) Lend(id base.RangeID, until base.Instant) bool {
-	t := &l.s.supports.lent
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	of := t.of[id]
-	if l.term <= of.ended {
-		return false
+// NewLender returns the lender for the agent of a shard group. It must be called before Start.
+func (s *Store) NewLender(group string) *Lender {
+	all := &s.supports.lenders
+	if s.cfg.Incarnation > 1 {
+		all.inherited = s.Now().Add(lending.MaxLoan)
 	}
-	of.until = max(of.until, until)
-	t.of[id] = of
-	return true
+	all.byGroup[group] = &Lender{s: s, due: make(chan struct{}, 1), core: lending.New()}
+	return all.byGroup[group]
 }
 
-// Returned records that the agent does not act on a lease any more.
-func (l Lease) Returned(id base.RangeID) {
-	t := &l.s.supports.lent
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if of, ok := t.of[id]; ok {
-		of.until = 0
-		t.of[id] = of
+// Due signals that a request should be sent before the next renewal.
+func (l *Lender) Due() <-chan struct{} { return l.due }
+
+// Grant lends the lease of a range. It does nothing while the agent is detached.
+func (l *Lender) Grant(id base.RangeID, right lending.Right) {
+	r := l.s.replica(id)
+	l.update(func() {
+		if r != nil && l.attached {
+			l.core.Grant(id, right)
+			l.onLease(id, r.lease.Load())
+		}
+	})
+}
+
+// Revoke ends a Grant.
+func (l *Lender) Revoke(id base.RangeID) { l.update(func() { l.core.Revoke(id) }) }
+
+// Next returns the next request, with a deadline on the store's clock, and the time until the following renewal.
+func (l *Lender) Next() (req *agentpb.LendRequest, renewIn time.Duration) {
+	now, renew := l.s.Now(), base.Never
+	l.update(func() { req, renew = l.core.Next(now, l.s.supports) })
+	return req, renew.Sub(now)
+}
+
+// OnAnswered records that the agent has applied the last request.
+func (l *Lender) OnAnswered() { l.update(l.core.OnAnswered) }
+
+// OnAttached starts a session.
+func (l *Lender) OnAttached() { l.update(func() { l.attached = true }) }
+
+// OnDetached ends the session.
+func (l *Lender) OnDetached() {
+	l.update(func() {
+		l.attached = false
+		l.core.OnDetached()
+	})
+}
+
+func (l *Lender) update(f func()) {
+	l.s.supports.lenders.mu.Lock()
+	defer l.s.supports.lenders.mu.Unlock()
+	f()
+	l.signal()
+}
+
+func (l *Lender) signal() {
+	if l.core.Due() {
+		select {
+		case l.due <- struct{}{}:
+		default:
+		}
 	}
 }
 
-// Lent implements raftgroup.Supports.
-func (p *supports) Lent(id base.RangeID) base.Instant {
-	p.lent.mu.Lock()
-	defer p.lent.mu.Unlock()
-	return p.lent.of[id].until
+func (l *Lender) onLease(id base.RangeID, view *raftgroup.LeaseView) {
+	if view == nil {
+		l.core.OnLease(id, 0, nil)
+	} else {
+		l.core.OnLease(id, view.Term, view)
+	}
+}
+
+// publishLeases shows changed leases to readers and lenders. A lender sees all changes at once, so it never lends a lease that the same step has ended.
+func (p *supports) publishLeases(changes ...raftgroup.LeaseChange) {
+	if len(changes) > 0 && len(p.lenders.byGroup) > 0 {
+		p.lenders.mu.Lock()
+		defer p.lenders.mu.Unlock()
+	}
+	for _, c := range changes {
+		if r := p.s.replica(c.Range); r != nil {
+			r.lease.Store(c.Lease)
+		}
+		for _, l := range p.lenders.byGroup {
+			l.onLease(c.Range, c.Lease)
+			l.signal()
+		}
+	}
 }
 
 // EndLease implements raftgroup.Supports.
-func (p *supports) EndLease(id base.RangeID, term uint64) {
-	p.lent.mu.Lock()
-	defer p.lent.mu.Unlock()
-	of := p.lent.of[id]
-	of.ended = max(of.ended, term)
-	p.lent.of[id] = of
+func (p *supports) EndLease(id base.RangeID) { p.publishLeases(raftgroup.LeaseChange{Range: id}) }
+
+// Lent implements raftgroup.Supports.
+func (p *supports) Lent(id base.RangeID) (until base.Instant) {
+	if len(p.lenders.byGroup) == 0 {
+		return 0
+	}
+	p.lenders.mu.Lock()
+	defer p.lenders.mu.Unlock()
+	for _, l := range p.lenders.byGroup {
+		until = max(until, l.core.Lent(id))
+	}
+	return max(until, p.lenders.inherited)
+}
+
+// Detached implements raftgroup.Supports.
+func (p *supports) Detached(group string) bool {
+	p.lenders.mu.Lock()
+	defer p.lenders.mu.Unlock()
+	l := p.lenders.byGroup[group]
+	return l != nil && !l.attached
 }

@@ -26,7 +26,7 @@ type supports struct {
 	cells       sync.Map     // base.NodeID → *cell
 	disk        atomic.Int64 // commit time of the latest batch that is known to be durable
 	diskStalled atomic.Bool  // the disk is stalled, so no support is requested
-	lent        lent
+	lenders     lenders
 	wake        chan struct{} // capacity 1; signals that the next pass may be due earlier
 
 	mu             sync.Mutex // also held while loops are notified, so that all see the same order
@@ -50,7 +50,7 @@ func newSupports(s *Store) (*supports, error) {
 	cfg := support.Config{
 		Self: s.node, Incarnation: s.cfg.Incarnation, Seed: s.cfg.Seed, Interval: s.cfg.SupportInterval, Duration: s.cfg.SupportDuration,
 	}
-	p := &supports{s: s, lent: lent{of: make(map[base.RangeID]lentLease)}, wake: make(chan struct{}, 1), sharedReplicas: make(map[base.NodeID]int),
+	p := &supports{s: s, lenders: lenders{byGroup: make(map[string]*Lender)}, wake: make(chan struct{}, 1), sharedReplicas: make(map[base.NodeID]int),
 		roundTrips: make(map[base.NodeID]*histogram.Histogram)}
 	now := s.Now()
 	var err error
@@ -130,7 +130,10 @@ func (p *supports) pass() (next base.Instant) {
 	p.req.Busy(now, p.s.busy())
 	ended := p.sup.Withdraw(now)
 	lost, lossAt := p.req.Lost(now)
-	asks, next := p.req.Due(now)
+	var asks []support.Ask
+	if next = p.lenders.inherited; now >= next { // a request ends the promises to the previous process, on which its loans rest
+		asks, next = p.req.Due(now)
+	}
 	p.diskStalled.Store(len(p.sharedReplicas) > 0 && p.req.DiskStale(now))
 	next = min(next, lossAt, p.sup.NextEnd())
 	p.notifyLoops(endedPromises(ended), nil, lost)
@@ -344,7 +347,7 @@ func (s *Store) Answers(node base.NodeID) (answers, known bool) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return false, p.sharedReplicas[node] > 0 && !p.diskStalled.Load()
+	return false, p.sharedReplicas[node] > 0 && !p.diskStalled.Load() && s.Now() >= p.lenders.inherited
 }
 
 // SupportStatus describes the mutual support of this node and a peer, for diagnostics.

@@ -85,11 +85,7 @@ func (w *worker) carryOut(eff *raftgroup.Effects) error {
 			r.committed.Store(c.Index)
 		}
 	}
-	for _, c := range eff.Leases {
-		if r := w.s.replica(c.Range); r != nil {
-			r.lease.Store(c.Lease)
-		}
-	}
+	w.s.supports.publishLeases(eff.Leases...)
 	if len(eff.Messages) > 0 {
 		w.frames.send(w.s, eff.Messages)
 	}

@@ -1,0 +1,94 @@
+// Package agentwire contains what both ends of the agent protocol share: its constants, the encoding of the types of package shard, and the table of rights.
+// docs/agents.md describes the protocol.
+package agentwire
+
+import (
+	"time"
+
+	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Constants of the protocol.
+const (
+	Version         = 1
+	FeatureThrottle = "throttle"
+	SessionHeader   = "cairn-session"
+)
+
+// EncodePosition encodes a position.
+func EncodePosition(p shard.Position) *metapb.ShardPosition {
+	return &metapb.ShardPosition{Epoch: uint64(p.Epoch), Offset: p.Offset}
+}
+
+// DecodePosition reverses EncodePosition. Like all decoders, it accepts nil.
+func DecodePosition(p *metapb.ShardPosition) shard.Position {
+	return shard.Position{Epoch: shard.Epoch(p.GetEpoch()), Offset: p.GetOffset()}
+}
+
+// EncodeHeld encodes the answer to Fence.
+func EncodeHeld(h shard.Held) *agentpb.Held {
+	return &agentpb.Held{Position: EncodePosition(h.Position), Whole: h.Whole, Missing: h.Missing, Heard: EncodePosition(h.Heard), History: h.History}
+}
+
+// DecodeHeld reverses EncodeHeld.
+func DecodeHeld(h *agentpb.Held) shard.Held {
+	return shard.Held{Position: DecodePosition(h.GetPosition()), Whole: h.GetWhole(), Missing: h.GetMissing(), Heard: DecodePosition(h.GetHeard()), History: h.GetHistory()}
+}
+
+// EncodeMember encodes a member.
+func EncodeMember(m shard.Member) *agentpb.Member {
+	return &agentpb.Member{Replica: m.Replica, Node: m.Node, Endpoint: m.Endpoint, Voter: m.Voter, Joining: m.Joining, Leaving: m.Leaving}
+}
+
+// DecodeMember reverses EncodeMember.
+func DecodeMember(m *agentpb.Member) shard.Member {
+	return shard.Member{Replica: m.GetReplica(), Node: m.GetNode(), Endpoint: m.GetEndpoint(), Voter: m.GetVoter(), Joining: m.GetJoining(), Leaving: m.GetLeaving()}
+}
+
+// EncodeCopy encodes a copy without its functions.
+func EncodeCopy(c shard.Copy) *agentpb.Copy {
+	return &agentpb.Copy{
+		Group: c.Group, Shard: uint32(c.ID), Replica: c.Replica, Epoch: uint64(c.Epoch), History: c.History, Leader: EncodeMember(c.Leader),
+		Members: Each(c.Members, EncodeMember), Generation: c.Generation, Lost: c.Lost, Async: c.Async,
+	}
+}
+
+// DecodeCopy reverses EncodeCopy.
+func DecodeCopy(c *agentpb.Copy) shard.Copy {
+	return shard.Copy{
+		Group: c.GetGroup(), ID: shard.ID(c.GetShard()), Replica: c.GetReplica(), Epoch: shard.Epoch(c.GetEpoch()), History: c.GetHistory(), Leader: DecodeMember(c.GetLeader()),
+		Members: Each(c.GetMembers(), DecodeMember), Generation: c.GetGeneration(), Lost: c.GetLost(), Async: c.GetAsync(),
+	}
+}
+
+// EncodeStatus encodes the status of a copy.
+func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
+	return &agentpb.CopyStatus{
+		Shard: uint32(s.ID), Held: EncodeHeld(s.Held), Bytes: s.Bytes, Requests: s.Requests, CopyMicros: s.CopyTime.Microseconds(),
+		Failure: s.Failure, SetAside: s.SetAside, Leader: s.Leader, Term: uint64(s.Term),
+		Followers: Each(s.Followers, func(f shard.Follower) *agentpb.Follower {
+			return &agentpb.Follower{Replica: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: f.BytesLeft}
+		}),
+	}
+}
+
+// DecodeStatus reverses EncodeStatus.
+func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
+	return shard.Status{
+		ID: shard.ID(s.GetShard()), Held: DecodeHeld(s.GetHeld()), Bytes: s.GetBytes(), Requests: s.GetRequests(), CopyTime: time.Duration(s.GetCopyMicros()) * time.Microsecond,
+		Failure: s.GetFailure(), SetAside: s.GetSetAside(), Leader: s.GetLeader(), Term: shard.Epoch(s.GetTerm()),
+		Followers: Each(s.GetFollowers(), func(f *agentpb.Follower) shard.Follower {
+			return shard.Follower{Replica: f.GetReplica(), CaughtUp: f.GetCaughtUp(), BytesLeft: f.GetBytesLeft()}
+		}),
+	}
+}
+
+// Each converts the elements of a slice.
+func Each[A, B any](in []A, convert func(A) B) (out []B) {
+	for _, a := range in {
+		out = append(out, convert(a))
+	}
+	return out
+}

@@ -1,0 +1,42 @@
+package agentwire
+
+import (
+	"fmt"
+	"reflect"
+	"testing"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// fill sets all fields to values that are not zero, so that a new field cannot be forgotten.
+func fill(v reflect.Value, n *int) {
+	*n += 1000 // durations are sent in microseconds
+	switch v.Kind() {
+	case reflect.Struct:
+		for i := range v.NumField() {
+			fill(v.Field(i), n)
+		}
+	case reflect.Slice:
+		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
+		fill(v.Index(0), n)
+	case reflect.String:
+		v.SetString(fmt.Sprint(*n))
+	case reflect.Bool:
+		v.SetBool(true)
+	case reflect.Func:
+	default:
+		v.Set(reflect.ValueOf(*n).Convert(v.Type()))
+	}
+}
+
+func TestAllFieldsAreEncoded(t *testing.T) {
+	type values struct {
+		Copy   shard.Copy
+		Status shard.Status
+	}
+	var want values
+	fill(reflect.ValueOf(&want).Elem(), new(int))
+	if got := (values{DecodeCopy(EncodeCopy(want.Copy)), DecodeStatus(EncodeStatus(want.Status))}); !reflect.DeepEqual(got, want) {
+		t.Errorf("got %+v, want %+v", got, want)
+	}
+}

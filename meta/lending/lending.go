@@ -1,0 +1,174 @@
+// Package lending decides which leases a node lends to a storage agent in another process, and until when.
+//
+// The agent cannot read the node's leases. It gets a set of shards that it may serve, and one deadline, at which none of their leases has expired yet. Until
+// the agent confirms that it has stopped, or the deadline passes, the node must keep the promises behind these leases: see Lender.Lent.
+//
+// Leases with the same followers expire together. A renewal therefore looks at one lease per set of followers, and idle shards cost nothing.
+package lending
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/raftgroup"
+)
+
+// Lease is the lease of a range. *raftgroup.LeaseView implements it.
+type Lease interface {
+	Until(raftgroup.Supports) base.Instant
+	// Basis is equal for leases that always expire together.
+	Basis() string
+}
+
+// Right is the right of a copy to serve at an epoch, while its replica holds the lease of a term.
+type Right struct {
+	Shard       uint32
+	Epoch, Term uint64
+}
+
+// Lender is the node's state for one agent. It is not safe for concurrent use.
+type Lender struct {
+	loans   map[base.RangeID]*loan
+	cohorts map[string]*cohort
+	dirty   map[base.RangeID]bool // loans that may differ from what the agent was told
+
+	number uint64       // of the last request
+	last   base.Instant // deadline of the last request
+	until  base.Instant // latest deadline that the agent may hold
+
+	// Deadlines of rights that have ended, possibly without the agent's knowledge: with the last request, or with an earlier session.
+	recalled, abandoned map[base.RangeID]base.Instant
+}
+
+type loan struct {
+	Right          // Epoch is 0 after Revoke
+	cohort *cohort // nil without a lease
+	sent   uint64  // epoch that the agent was told last
+}
+
+// cohort is a set of loans whose leases have the same basis.
+type cohort struct {
+	lease  Lease
+	ranges map[base.RangeID]bool
+	valid  bool // at the last request
+}
+
+// New returns a Lender without loans.
+func New() *Lender {
+	return &Lender{
+		loans: map[base.RangeID]*loan{}, cohorts: map[string]*cohort{}, dirty: map[base.RangeID]bool{},
+		recalled: map[base.RangeID]base.Instant{}, abandoned: map[base.RangeID]base.Instant{},
+	}
+}
+
+// Grant lends the lease of a range, as soon as OnLease reports it. The agent must have completed Lead in the present session.
+func (l *Lender) Grant(id base.RangeID, r Right) {
+	l.Revoke(id)
+	if l.loans[id] == nil {
+		l.loans[id] = &loan{}
+	}
+	l.loans[id].Right = r
+}
+
+// Revoke ends a Grant, if there is one.
+func (l *Lender) Revoke(id base.RangeID) {
+	if o := l.loans[id]; o != nil {
+		o.Right = Right{Shard: o.Shard}
+		l.OnLease(id, 0, nil)
+	}
+}
+
+// OnLease records the present lease of a range, or nil if it has none.
+func (l *Lender) OnLease(id base.RangeID, term uint64, lease Lease) {
+	o := l.loans[id]
+	if o == nil {
+		return
+	}
+	if o.cohort != nil {
+		delete(o.cohort.ranges, id)
+	}
+	o.cohort, l.dirty[id] = nil, true
+	if lease == nil || term != o.Term {
+		return
+	}
+	basis := lease.Basis()
+	if l.cohorts[basis] == nil {
+		l.cohorts[basis] = &cohort{lease: lease, ranges: map[base.RangeID]bool{}}
+	}
+	o.cohort = l.cohorts[basis]
+	o.cohort.ranges[id] = true
+}
+
+// Due reports whether a request should be sent before the next renewal.
+func (l *Lender) Due() bool { return len(l.dirty) > 0 }
+
+// Next returns the next request, and the time of the following renewal. The caller reports the outcome to OnAnswered or OnDetached before it calls Next again.
+// Requests continue without loans, to detect an agent that has stopped.
+func (l *Lender) Next(now base.Instant, s raftgroup.Supports) (req *agentpb.LendRequest, renew base.Instant) {
+	maps.DeleteFunc(l.abandoned, func(_ base.RangeID, until base.Instant) bool { return until <= now })
+	maps.DeleteFunc(l.cohorts, func(_ string, c *cohort) bool { return len(c.ranges) == 0 })
+	deadline, period := now.Add(MaxLoan), MaxLoan
+	for _, c := range l.cohorts {
+		until := c.lease.Until(s)
+		if valid := until >= now.Add(minLoan); valid != c.valid {
+			c.valid = valid
+			maps.Copy(l.dirty, c.ranges)
+		}
+		if c.valid {
+			deadline = min(deadline, until)
+		} else {
+			period = minLoan // the lease either recovers or ends soon
+		}
+	}
+	l.number++
+	req = &agentpb.LendRequest{Number: l.number, Until: uint64(deadline), Changes: l.changes()}
+	l.last, l.until = deadline, max(l.until, deadline)
+	return req, now.Add(min(period, deadline.Sub(now)) / renewals)
+}
+
+// OnAnswered records that the agent has applied the last request.
+func (l *Lender) OnAnswered() {
+	l.until = l.last
+	clear(l.recalled)
+}
+
+// OnDetached ends all grants. A lost connection does not prove that the database has stopped, so the leases stay lent until their deadline.
+func (l *Lender) OnDetached() {
+	next := New()
+	for _, id := range slices.Concat(slices.Collect(maps.Keys(l.loans)), slices.Collect(maps.Keys(l.recalled))) {
+		l.abandoned[id] = l.Lent(id)
+	}
+	next.abandoned = l.abandoned
+	*l = *next
+}
+
+// Lent returns the time until which the agent may serve under a lease of the range, or 0. It does not grow after OnLease has reported the end of the lease.
+func (l *Lender) Lent(id base.RangeID) base.Instant {
+	until := max(l.recalled[id], l.abandoned[id])
+	if o := l.loans[id]; o != nil && o.sent != 0 {
+		until = max(until, l.until)
+	}
+	return until
+}
+
+// changes returns the rights that have changed since the last request.
+func (l *Lender) changes() (out []*agentpb.Right) {
+	for _, id := range slices.Sorted(maps.Keys(l.dirty)) {
+		o, epoch := l.loans[id], uint64(0)
+		if o.cohort != nil && o.cohort.valid {
+			epoch = o.Epoch
+		}
+		if epoch != o.sent {
+			l.recalled[id] = l.Lent(id)
+			o.sent = epoch
+			out = append(out, &agentpb.Right{Shard: o.Shard, Epoch: epoch})
+		}
+		if o.Epoch == 0 {
+			delete(l.loans, id)
+		}
+	}
+	l.dirty = map[base.RangeID]bool{} // not clear: a map that was large stays slow to iterate
+	return out
+}

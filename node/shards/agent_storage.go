@@ -1,0 +1,104 @@
+package shards
+
+import (
+	"context"
+	"errors"
+	"strconv"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/shard"
+)
+
+// This file sends the calls of shard.Storage to an agent.
+
+var errDetached = errors.New("the storage agent is not attached")
+
+// Fence implements shard.Storage.
+func (a *agent) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.Held, error) {
+	resp, err := a.client.Fence(ctx, &agentpb.FenceRequest{Shard: uint32(id), Epoch: uint64(e)})
+	return agentwire.DecodeHeld(resp.GetHeld()), err
+}
+
+// Follow implements shard.Storage.
+func (a *agent) Follow(ctx context.Context, c shard.Copy) error {
+	_, err := a.client.Follow(ctx, &agentpb.FollowRequest{Copy: agentwire.EncodeCopy(c)})
+	return err
+}
+
+// Lead implements shard.Storage.
+func (a *agent) Lead(ctx context.Context, c shard.Copy) error {
+	_, err := a.client.Lead(ctx, &agentpb.LeadRequest{Copy: agentwire.EncodeCopy(c)})
+	return err
+}
+
+// Confirm implements shard.Storage.
+func (a *agent) Confirm(ctx context.Context, c shard.Copy) error {
+	_, err := a.client.Confirm(ctx, &agentpb.ConfirmRequest{Copy: agentwire.EncodeCopy(c)})
+	return err
+}
+
+// Yield implements shard.Storage. It first waits until the agent has returned the lease, which would otherwise block the transfer of leadership.
+func (a *agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
+	flushed := make(chan struct{})
+	select {
+	case a.flush <- flushed:
+		<-flushed
+	case <-ctx.Done():
+	}
+	resp, err := a.client.Yield(ctx, &agentpb.YieldRequest{Shard: uint32(id), Epoch: uint64(e), To: agentwire.EncodeMember(to)})
+	return agentwire.DecodePosition(resp.GetPosition()), err
+}
+
+// Drop implements shard.Storage.
+func (a *agent) Drop(ctx context.Context, id shard.ID) error {
+	_, err := a.client.Drop(ctx, &agentpb.DropRequest{Shard: uint32(id)})
+	return err
+}
+
+// Status implements shard.Storage.
+func (a *agent) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
+	resp, err := a.client.Status(ctx, &agentpb.StatusRequest{Shards: agentwire.Each(ids, func(id shard.ID) uint32 { return uint32(id) })})
+	return agentwire.Each(resp.GetCopies(), agentwire.DecodeStatus), err
+}
+
+// Latency implements shard.Throttler.
+func (a *agent) Latency(ctx context.Context) (time.Duration, error) {
+	if s := a.session.Load(); s != nil && !s.throttles {
+		return 0, errors.ErrUnsupported
+	}
+	resp, err := a.client.Latency(ctx, &agentpb.LatencyRequest{})
+	return time.Duration(resp.GetMicros()) * time.Microsecond, err
+}
+
+// LimitCopying implements shard.Throttler.
+func (a *agent) LimitCopying(ctx context.Context, bytesPerSecond int64) error {
+	if s := a.session.Load(); s != nil && !s.throttles {
+		return errors.ErrUnsupported
+	}
+	_, err := a.client.LimitCopying(ctx, &agentpb.LimitCopyingRequest{BytesPerSecond: bytesPerSecond})
+	return err
+}
+
+// inSession makes a call in the current session, and cancels it when the session ends.
+func (a *agent) inSession(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	if method == agentpb.Agent_Attach_FullMethodName {
+		return invoke(ctx, method, req, resp, conn, opts...)
+	}
+	s := a.session.Load()
+	if s == nil {
+		return errDetached
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(s.ctx, cancel)()
+	return invoke(s.outgoing(ctx), method, req, resp, conn, opts...)
+}
+
+func (s *session) outgoing(ctx context.Context) context.Context {
+	return metadata.AppendToOutgoingContext(ctx, agentwire.SessionHeader, strconv.FormatUint(s.id, 10))
+}

@@ -1,0 +1,73 @@
+package agent
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"runtime"
+	"sync/atomic"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cairndb/cairn/internal/agentwire"
+)
+
+// leaseFile keeps the rights in shared memory, where other processes of the database can read them. docs/agents.md has the layout. Its lock excludes a second
+// agent.
+type leaseFile struct {
+	file   *os.File
+	node   *atomic.Uint64 // owner of the storage; 0 until the first Attach
+	rights agentwire.Rights
+}
+
+// openLeaseFile opens or creates the file, and ends the rights of an earlier process. The file is never replaced, because readers may have mapped it.
+func openLeaseFile(path string) (_ *leaseFile, err error) {
+	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE, 0o644)
+	if err != nil {
+		return nil, err
+	}
+	defer func() {
+		if err != nil {
+			err = errors.Join(fmt.Errorf("lease file %s: %w", path, err), file.Close())
+		}
+	}()
+	const words = 3 + maxShards
+	fd := int(file.Fd())
+	if err := unix.Flock(fd, unix.LOCK_EX|unix.LOCK_NB); err != nil {
+		return nil, fmt.Errorf("another agent is running: %w", err)
+	}
+	// Writing allocates the blocks, so that a full disk cannot fault a later store.
+	if _, err := file.WriteAt(make([]byte, 8*(words-2)), 8*2); err != nil {
+		return nil, err
+	}
+	mem, err := unix.Mmap(fd, 0, 8*words, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	if err != nil {
+		return nil, err
+	}
+	all := unsafe.Slice((*atomic.Uint64)(unsafe.Pointer(&mem[0])), words)
+	all[0].Store(agentwire.Version)
+	f := &leaseFile{file: file, node: &all[1], rights: all[2:]}
+	runtime.AddCleanup(f, func(mem []byte) { _ = unix.Munmap(mem) }, mem) // the database may call Copy.Leads after Serve has returned
+	return f, nil
+}
+
+func (f *leaseFile) holds(shard uint32, epoch uint64) bool {
+	defer runtime.KeepAlive(f)
+	return f.rights.Holds(shard, epoch, now())
+}
+
+// close ends all rights. It unlocks explicitly, because the mapping keeps the file open.
+func (f *leaseFile) close() error {
+	f.rights.Clear()
+	return errors.Join(unix.Flock(int(f.file.Fd()), unix.LOCK_UN), f.file.Close())
+}
+
+// now reads the clock that all processes of this machine share. It includes the time during which the machine was suspended.
+func now() uint64 {
+	var ts unix.Timespec
+	if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts); err != nil {
+		panic("this machine has no CLOCK_BOOTTIME: " + err.Error())
+	}
+	return uint64(ts.Nano())
+}

@@ -1,0 +1,218 @@
+// Package agent attaches a database to a Cairn node that runs in another process of the same machine. docs/agents.md describes the protocol.
+package agent
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"maps"
+	"net"
+	"os"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/shard"
+)
+
+// server implements agentpb.AgentServer.
+type server struct {
+	agentpb.UnimplementedAgentServer
+	storage shard.Storage
+	file    *leaseFile
+	calls   sync.RWMutex // read-locked by calls of the storage; Attach waits for them
+
+	mu       sync.Mutex
+	session  *session // nil before the first Attach
+	stopping bool
+	requests map[*atomic.Uint64]shard.ID // counters that are not zero
+	notified map[uint32]bool
+}
+
+// session lasts from an Attach until the next one, or until the node ends its Watch.
+type session struct {
+	id, number uint64
+	group      string
+	ctx        context.Context
+	end        context.CancelFunc
+	notify     chan struct{} // capacity 1
+}
+
+var errSession = status.Error(codes.FailedPrecondition, "the session has ended: attach again")
+
+// Serve lets the Cairn node of this machine manage the copies of s through a Unix socket. Start that node with
+//
+//	cairn start --agent group=orders,socket=/run/orders.sock,endpoint=10.0.0.1:7500 ...
+//
+// Serve also creates the file socket+".lease". When ctx ends, it waits up to 10 seconds for the node to hand over the shards that s leads. No copy leads after
+// it returns. Either process may restart without the other.
+func Serve(ctx context.Context, socket string, s shard.Storage) (err error) {
+	file, err := openLeaseFile(socket + ".lease")
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, file.close()) }()
+	if err := os.Remove(socket); err != nil && !errors.Is(err, fs.ErrNotExist) { // left by a process that was killed
+		return err
+	}
+	l, err := net.Listen("unix", socket)
+	if err != nil {
+		return err
+	}
+	if err := os.Chmod(socket, 0o600); err != nil {
+		return errors.Join(err, l.Close())
+	}
+	a := &server{storage: s, file: file, requests: map[*atomic.Uint64]shard.ID{}, notified: map[uint32]bool{}}
+	rpc := grpc.NewServer(grpc.UnaryInterceptor(a.inSession), grpc.WaitForHandlers(true))
+	defer rpc.Stop()
+	agentpb.RegisterAgentServer(rpc, a)
+	failed := make(chan error, 1)
+	go func() { failed <- rpc.Serve(l) }()
+	select {
+	case err := <-failed:
+		return err
+	case <-ctx.Done():
+		a.handOver()
+		return nil
+	}
+}
+
+// Attach implements agentpb.AgentServer.
+func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb.AttachResponse, error) {
+	if err := a.startSession(req); err != nil {
+		return nil, err
+	}
+	a.calls.Lock() // a late Drop must not delete a copy of the new session
+	defer a.calls.Unlock()
+	resp := &agentpb.AttachResponse{Now: now(), Version: agentwire.Version}
+	if _, ok := a.storage.(shard.Throttler); ok && slices.Contains(req.Features, agentwire.FeatureThrottle) {
+		resp.Features = append(resp.Features, agentwire.FeatureThrottle)
+	}
+	return resp, nil
+}
+
+// Lend implements agentpb.AgentServer.
+func (a *server) Lend(ctx context.Context, req *agentpb.LendRequest) (*agentpb.LendResponse, error) {
+	s, err := a.sessionOf(ctx)
+	if err != nil {
+		return nil, err
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if s != a.session || req.Number != s.number+1 {
+		return nil, errSession
+	}
+	if slices.ContainsFunc(req.Changes, func(r *agentpb.Right) bool { return r.Shard >= maxShards }) {
+		return nil, errShard
+	}
+	s.number++
+	a.file.rights.Apply(req)
+	if req.HandedOver {
+		s.end()
+	}
+	resp := &agentpb.LendResponse{Stopping: a.stopping}
+	for n, id := range a.requests {
+		resp.Loads = append(resp.Loads, &agentpb.Load{Shard: uint32(id), Requests: n.Swap(0)})
+	}
+	clear(a.requests)
+	return resp, nil
+}
+
+// Watch implements agentpb.AgentServer.
+func (a *server) Watch(_ *agentpb.WatchRequest, stream agentpb.Agent_WatchServer) error {
+	s, err := a.sessionOf(stream.Context())
+	if err != nil {
+		return err
+	}
+	defer s.end()
+	for {
+		a.mu.Lock()
+		shards := slices.Collect(maps.Keys(a.notified))
+		clear(a.notified)
+		a.mu.Unlock()
+		if err := stream.Send(&agentpb.WatchResponse{Shards: shards}); err != nil {
+			return err
+		}
+		select {
+		case <-s.notify:
+		case <-s.ctx.Done():
+			return errSession
+		case <-stream.Context().Done():
+			return errSession
+		}
+	}
+}
+
+// handOver asks the node to hand over all shards, and waits for the end of the session.
+func (a *server) handOver() {
+	a.mu.Lock()
+	a.stopping = true
+	s := a.session
+	a.mu.Unlock()
+	if s != nil {
+		ctx, cancel := context.WithTimeout(s.ctx, handOverTimeout)
+		defer cancel()
+		<-ctx.Done()
+	}
+}
+
+func (a *server) startSession(req *agentpb.AttachRequest) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	switch owner, old := a.file.node.Load(), a.session; {
+	case !slices.Contains(req.Versions, agentwire.Version):
+		return status.Errorf(codes.Unimplemented, "the agent supports protocol version %d, the node %v", agentwire.Version, req.Versions)
+	case owner != 0 && owner != req.NodeId:
+		return status.Errorf(codes.PermissionDenied, "the storage belongs to node %d, not %d: use another socket, or stop the database and delete its data and %s",
+			owner, req.NodeId, a.file.file.Name())
+	case a.stopping:
+		return status.Error(codes.Unavailable, "the database is stopping")
+	case old == nil:
+	case old.group != req.Group:
+		return status.Errorf(codes.PermissionDenied, "the storage belongs to shard group %q, not %q: use one socket per group", old.group, req.Group)
+	case req.Session <= old.id:
+		return errSession
+	default:
+		old.end()
+	}
+	a.file.rights.Clear()
+	a.file.node.Store(req.NodeId)
+	a.session = &session{id: req.Session, group: req.Group, notify: make(chan struct{}, 1)}
+	a.session.ctx, a.session.end = context.WithCancel(context.Background())
+	return nil
+}
+
+// inSession refuses calls of other sessions, and cancels a call when its session ends.
+func (a *server) inSession(ctx context.Context, req any, info *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+	if info.FullMethod == agentpb.Agent_Attach_FullMethodName {
+		return handle(ctx, req)
+	}
+	a.calls.RLock()
+	defer a.calls.RUnlock()
+	s, err := a.sessionOf(ctx)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(s.ctx, cancel)()
+	return handle(ctx, req)
+}
+
+func (a *server) sessionOf(ctx context.Context) (*session, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	s := a.session
+	if s == nil || s.ctx.Err() != nil || !slices.Contains(metadata.ValueFromIncomingContext(ctx, agentwire.SessionHeader), strconv.FormatUint(s.id, 10)) {
+		return nil, errSession
+	}
+	return s, nil
+}

@@ -1,0 +1,209 @@
+package agent
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/shard"
+)
+
+const future = 1 << 62
+
+// storage records what it leads. Its Drop lasts until it is cancelled.
+type storage struct {
+	shard.Storage
+	led      atomic.Pointer[shard.Copy]
+	dropping chan struct{}
+	dropped  atomic.Bool
+}
+
+func (s *storage) Lead(_ context.Context, c shard.Copy) error {
+	s.led.Store(&c)
+	return nil
+}
+
+func (s *storage) Drop(ctx context.Context, _ shard.ID) error {
+	close(s.dropping)
+	<-ctx.Done()
+	s.dropped.Store(true)
+	return ctx.Err()
+}
+
+// node plays the node's side of the protocol.
+type node struct {
+	agentpb.AgentClient
+	t       *testing.T
+	socket  string
+	db      *storage
+	session context.Context
+	number  uint64
+	stop    func() // returns when Serve has
+}
+
+func serve(t *testing.T, socket string) *node {
+	conn, err := grpc.NewClient("unix:"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.Config{BaseDelay: time.Millisecond, Multiplier: 2, MaxDelay: time.Second}, MinConnectTimeout: time.Minute}))
+	if err != nil {
+		t.Fatal(err)
+	}
+	n := &node{AgentClient: agentpb.NewAgentClient(conn), t: t, socket: socket, db: &storage{dropping: make(chan struct{})}, session: t.Context()}
+	ctx, cancel := context.WithCancel(t.Context())
+	var wg sync.WaitGroup
+	wg.Go(func() { n.want(codes.OK, Serve(ctx, socket, n.db)) })
+	n.stop = func() { cancel(); wg.Wait() }
+	t.Cleanup(func() { _ = conn.Close(); n.stop() })
+	_, err = n.Status(t.Context(), &agentpb.StatusRequest{}, grpc.WaitForReady(true))
+	n.want(codes.FailedPrecondition, err) // before Attach
+	return n
+}
+
+// leading returns node 1 in session 100, whose agent serves shard 3 at epoch 5.
+func leading(t *testing.T) (*node, agentpb.Agent_WatchClient) {
+	dir, err := os.MkdirTemp("", "") // t.TempDir may be too long for a socket
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	n := serve(t, filepath.Join(dir, "s"))
+	watch := n.attach(100)
+	_, err = n.Lead(n.session, &agentpb.LeadRequest{Copy: &agentpb.Copy{Shard: 3, Epoch: 5}})
+	n.want(codes.OK, err)
+	n.leads(false)
+	n.lend(future, 5)
+	n.leads(true)
+	return n, watch
+}
+
+func (n *node) attach(session uint64) agentpb.Agent_WatchClient {
+	_, err := n.Attach(n.t.Context(), &agentpb.AttachRequest{NodeId: 1, Session: session, Versions: []uint32{1, 2}})
+	n.want(codes.OK, err)
+	n.session, n.number = metadata.AppendToOutgoingContext(n.t.Context(), agentwire.SessionHeader, fmt.Sprint(session)), 0
+	watch, err := n.Watch(n.session, &agentpb.WatchRequest{})
+	n.want(codes.OK, err)
+	_, err = watch.Recv()
+	n.want(codes.OK, err)
+	return watch
+}
+
+func (n *node) lend(until uint64, epochs ...uint64) *agentpb.LendResponse {
+	n.number++
+	changes := agentwire.Each(epochs, func(e uint64) *agentpb.Right { return &agentpb.Right{Shard: 3, Epoch: e} })
+	resp, err := n.Lend(n.session, &agentpb.LendRequest{Number: n.number, Until: until, Changes: changes})
+	n.want(codes.OK, err)
+	return resp
+}
+
+func (n *node) want(code codes.Code, err error) {
+	if n.t.Helper(); status.Code(err) != code {
+		n.t.Errorf("got %v, want %s", err, code)
+	}
+}
+
+// leads checks Copy.Leads, and the lease file as docs/agents.md describes it.
+func (n *node) leads(want bool) {
+	n.t.Helper()
+	raw, err := os.ReadFile(n.socket + ".lease")
+	n.want(codes.OK, err)
+	word := func(i int) uint64 { return binary.NativeEndian.Uint64(raw[8*i:]) }
+	if got, file := n.db.led.Load().Leads(), word(0) == 1 && word(1) == 1 && now() < word(2) && word(3+3) == 5; got != want || file != want {
+		n.t.Errorf("got %t from Leads and %t from the file, want %t", got, file, want)
+	}
+}
+
+func TestCopyServesOnlyWithItsRight(t *testing.T) {
+	n, _ := leading(t)
+	if loads := n.lend(now()).Loads; len(loads) != 1 || loads[0].Shard != 3 || loads[0].Requests != 1 {
+		t.Errorf("got loads %v, want one request of shard 3", loads)
+	}
+	n.leads(false)
+	n.lend(future)
+	n.leads(true)
+	for _, epoch := range []uint64{0, 4, 6} {
+		n.lend(future, epoch)
+		n.leads(false)
+	}
+	_, err := n.Lend(n.session, &agentpb.LendRequest{Number: n.number, Until: future, Changes: []*agentpb.Right{{Shard: 3, Epoch: 5}}})
+	n.want(codes.FailedPrecondition, err)
+	_, err = n.Lend(n.session, &agentpb.LendRequest{Number: n.number + 1, Changes: []*agentpb.Right{{Shard: maxShards}}})
+	n.want(codes.InvalidArgument, err)
+	n.leads(false)
+}
+
+func TestAttachEndsPreviousSession(t *testing.T) {
+	n, _ := leading(t)
+	old := n.session
+	go func() { _, _ = n.Drop(old, &agentpb.DropRequest{}) }()
+	<-n.db.dropping
+	if n.attach(101); !n.db.dropped.Load() {
+		t.Error("Attach returned during a call of the previous session")
+	}
+	n.leads(false)
+	_, err := n.Drop(old, &agentpb.DropRequest{})
+	n.want(codes.FailedPrecondition, err)
+}
+
+func TestInvalidAttachChangesNothing(t *testing.T) {
+	n, _ := leading(t)
+	for req, code := range map[*agentpb.AttachRequest]codes.Code{
+		{NodeId: 2, Session: 101, Versions: []uint32{1}}:                 codes.PermissionDenied,
+		{NodeId: 1, Session: 101, Versions: []uint32{1}, Group: "other"}: codes.PermissionDenied,
+		{NodeId: 1, Session: 100, Versions: []uint32{1}}:                 codes.FailedPrecondition,
+		{NodeId: 1, Session: 101, Versions: []uint32{2}}:                 codes.Unimplemented,
+	} {
+		_, err := n.Attach(t.Context(), req)
+		n.want(code, err)
+	}
+	if err := Serve(t.Context(), n.socket, n.db); err == nil || !strings.Contains(err.Error(), "another agent is running") {
+		t.Errorf("second agent on the socket: got %v, want a refusal", err)
+	}
+	n.lend(future)
+	n.leads(true)
+}
+
+func TestRestartKeepsOwnerAndEndsRights(t *testing.T) {
+	killed, _ := leading(t)
+	raw, err := os.ReadFile(killed.socket + ".lease")
+	killed.want(codes.OK, err)
+	killed.want(codes.OK, os.WriteFile(killed.socket+"2.lease", raw, 0o600))
+	n := serve(t, killed.socket+"2")
+	n.db.led.Store(&shard.Copy{Leads: func() bool { return false }}) // only the file is left
+	n.leads(false)
+	_, err = n.Attach(t.Context(), &agentpb.AttachRequest{NodeId: 2, Session: 101, Versions: []uint32{1}})
+	n.want(codes.PermissionDenied, err)
+}
+
+func TestNotifyReachesNode(t *testing.T) {
+	n, watch := leading(t)
+	n.db.led.Load().Notify()
+	if resp, err := watch.Recv(); fmt.Sprint(resp.GetShards()) != "[3]" {
+		t.Errorf("got %v, %v; want shard 3", resp, err)
+	}
+}
+
+func TestServeWaitsForHandOver(t *testing.T) {
+	n, _ := leading(t)
+	go n.stop()
+	for !n.lend(future).Stopping {
+	}
+	n.leads(true)
+	_, _ = n.Lend(n.session, &agentpb.LendRequest{Number: n.number + 1, Until: future, HandedOver: true}) // the agent may stop before it answers
+	n.stop()
+	n.leads(false)
+}

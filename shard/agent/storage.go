@@ -1,0 +1,103 @@
+package agent
+
+import (
+	"context"
+	"sync/atomic"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/shard"
+)
+
+// This file passes the node's calls to the storage.
+
+var errShard = status.Errorf(codes.InvalidArgument, "shard numbers must be below %d", maxShards)
+
+// Fence implements agentpb.AgentServer.
+func (a *server) Fence(ctx context.Context, req *agentpb.FenceRequest) (*agentpb.FenceResponse, error) {
+	held, err := a.storage.Fence(ctx, shard.ID(req.Shard), shard.Epoch(req.Epoch))
+	return &agentpb.FenceResponse{Held: agentwire.EncodeHeld(held)}, err
+}
+
+// Follow implements agentpb.AgentServer.
+func (a *server) Follow(ctx context.Context, req *agentpb.FollowRequest) (*agentpb.FollowResponse, error) {
+	return &agentpb.FollowResponse{}, a.storage.Follow(ctx, a.decode(req.Copy))
+}
+
+// Lead implements agentpb.AgentServer. The copy serves once Lend has granted the right.
+func (a *server) Lead(ctx context.Context, req *agentpb.LeadRequest) (*agentpb.LeadResponse, error) {
+	c := a.decode(req.Copy)
+	if c.ID >= maxShards {
+		return nil, errShard
+	}
+	var requests atomic.Uint64
+	c.Leads = func() bool {
+		leads := a.file.holds(uint32(c.ID), uint64(c.Epoch))
+		if leads && requests.Add(1) == 1 {
+			a.mu.Lock()
+			a.requests[&requests] = c.ID
+			a.mu.Unlock()
+		}
+		return leads
+	}
+	return &agentpb.LeadResponse{}, a.storage.Lead(ctx, c)
+}
+
+// Confirm implements agentpb.AgentServer.
+func (a *server) Confirm(ctx context.Context, req *agentpb.ConfirmRequest) (*agentpb.ConfirmResponse, error) {
+	return &agentpb.ConfirmResponse{}, a.storage.Confirm(ctx, a.decode(req.Copy))
+}
+
+// Yield implements agentpb.AgentServer.
+func (a *server) Yield(ctx context.Context, req *agentpb.YieldRequest) (*agentpb.YieldResponse, error) {
+	p, err := a.storage.Yield(ctx, shard.ID(req.Shard), shard.Epoch(req.Epoch), agentwire.DecodeMember(req.To))
+	return &agentpb.YieldResponse{Position: agentwire.EncodePosition(p)}, err
+}
+
+// Drop implements agentpb.AgentServer.
+func (a *server) Drop(ctx context.Context, req *agentpb.DropRequest) (*agentpb.DropResponse, error) {
+	return &agentpb.DropResponse{}, a.storage.Drop(ctx, shard.ID(req.Shard))
+}
+
+// Status implements agentpb.AgentServer.
+func (a *server) Status(ctx context.Context, req *agentpb.StatusRequest) (*agentpb.StatusResponse, error) {
+	all, err := a.storage.Status(ctx, agentwire.Each(req.Shards, func(id uint32) shard.ID { return shard.ID(id) })...)
+	return &agentpb.StatusResponse{Copies: agentwire.Each(all, agentwire.EncodeStatus)}, err
+}
+
+// Latency implements agentpb.AgentServer.
+func (a *server) Latency(ctx context.Context, req *agentpb.LatencyRequest) (*agentpb.LatencyResponse, error) {
+	t, ok := a.storage.(shard.Throttler)
+	if !ok {
+		return a.UnimplementedAgentServer.Latency(ctx, req)
+	}
+	d, err := t.Latency(ctx)
+	return &agentpb.LatencyResponse{Micros: d.Microseconds()}, err
+}
+
+// LimitCopying implements agentpb.AgentServer.
+func (a *server) LimitCopying(ctx context.Context, req *agentpb.LimitCopyingRequest) (*agentpb.LimitCopyingResponse, error) {
+	t, ok := a.storage.(shard.Throttler)
+	if !ok {
+		return a.UnimplementedAgentServer.LimitCopying(ctx, req)
+	}
+	return &agentpb.LimitCopyingResponse{}, t.LimitCopying(ctx, req.BytesPerSecond)
+}
+
+// decode decodes a copy, and connects its Notify to Watch.
+func (a *server) decode(m *agentpb.Copy) shard.Copy {
+	c := agentwire.DecodeCopy(m)
+	c.Notify = func() {
+		a.mu.Lock()
+		defer a.mu.Unlock()
+		a.notified[m.GetShard()] = true
+		select {
+		case a.session.notify <- struct{}{}:
+		default:
+		}
+	}
+	return c
+}
