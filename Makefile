@@ -94,6 +94,10 @@ bench-ranges: ## cost of many ranges: puts, gets, splits, consistent reads, scan
 bench-watch: ## watches and leases compared with etcd: fan-out, latency, memory, keep-alives, expiry, catching up (25 minutes; WATCH_FLAGS=-quick: 5)
 	cd bench && go run ./cmd/watch $(WATCH_FLAGS)
 
+.PHONY: bench-shards
+bench-shards: ## shards of a database compared with a controller on etcd: idle cost, drain, failover, join, decommission (15 minutes)
+	cd bench/shards && go run . $(SHARDS_FLAGS)
+
 .PHONY: bench-moves
 bench-moves: ## effect of moving replicas on concurrent writes (5 minutes; RANGES_FLAGS=-quick: 2)
 	cd bench/ranges && go run . -parts moves $(RANGES_FLAGS)
@@ -151,13 +155,19 @@ jepsen-watch: build ## test watches and leases with all faults and more than a m
 	go build -trimpath -o bin/jepsen ./cmd/jepsen
 	bin/jepsen run --for $(JEPSEN_FOR) --workload watch,spread-watch,lock,spread-lock --clients 100 --nemesis $(JEPSEN_NEMESIS) --report out/jepsen/$(JEPSEN_NAME)-watch
 
+.PHONY: jepsen-shards
+jepsen-shards: build ## test the shards of a database with all faults and more than a million operations (root; 15 minutes)
+	go build -trimpath -o bin/jepsen ./cmd/jepsen
+	bin/jepsen run --for 700s --database mixed --nemesis $(JEPSEN_NEMESIS) --min-operations 1000000 --report out/jepsen/$(JEPSEN_NAME)-shards
+
 .PHONY: jepsen-quick
-jepsen-quick: build ## test a cluster of processes with random faults, splits, membership changes, watches and leases for seven minutes (root)
+jepsen-quick: build ## test a cluster of processes with random faults, splits, membership changes, watches, leases and shards for eight minutes (root)
 	go build -trimpath -o bin/jepsen ./cmd/jepsen
 	bin/jepsen run --for 130s --workload register,set,append,bank,monotonic,liveness --nemesis $(JEPSEN_NEMESIS) --report out/jepsen/$(JEPSEN_NAME)
 	bin/jepsen run --for 50s --workload spread,spread-append,spread-bank --mix --nemesis splits-merges,kill-one,halves --report out/jepsen/$(JEPSEN_NAME)-ranges
 	bin/jepsen run --for 60s --workload register,spread,placement,liveness --nemesis decommission-leader,rolling,fail-one,moves --report out/jepsen/$(JEPSEN_NAME)-members
 	bin/jepsen run --for 50s --workload watch,spread-watch,lock,spread-lock --clients 60 --nemesis kill-leader,pause-leader,splits-merges --report out/jepsen/$(JEPSEN_NAME)-watch
+	bin/jepsen run --for 60s --database mixed --clients 12 --nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,moves --report out/jepsen/$(JEPSEN_NAME)-shards
 
 .PHONY: clean
 clean: ## delete all build output

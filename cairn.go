@@ -49,6 +49,10 @@ type Config struct {
 	Attributes []string
 	// Shards lists the shard groups for which this process has storage.
 	Shards []ShardGroup
+	// ReplaceLost lets a node with an empty Store retire the previous node at its address, whose store is lost.
+	ReplaceLost bool
+	// UnsafeTesting lets anyone who can reach the node inject disk and clock faults. Use it only in tests.
+	UnsafeTesting bool
 	// Logger receives the node's log. Default: none.
 	Logger *slog.Logger
 }
@@ -72,7 +76,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	listen := cmp.Or(cfg.Listen, "127.0.0.1:7400")
 	c := node.Config{
 		StoreDir: cfg.Store, Name: cfg.Name, Listen: listen, Advertise: cfg.Advertise, Join: cfg.Join, BootstrapExpect: cfg.BootstrapExpect,
-		Locality: locality, Attributes: cfg.Attributes, Logger: cfg.Logger, Version: version(),
+		Locality: locality, Attributes: cfg.Attributes, ReplaceLost: cfg.ReplaceLost, UnsafeTesting: cfg.UnsafeTesting, Logger: cfg.Logger, Version: version(),
 	}
 	self := cmp.Or(cfg.Advertise, listen)
 	if len(c.Join) == 0 {

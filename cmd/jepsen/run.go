@@ -28,17 +28,17 @@ const (
 
 // runFlags are the flags of run.
 type runFlags struct {
-	nodes, clients      int
-	length              time.Duration
-	workloads, nemeses  []string
-	mix, loopback       bool
-	seed                uint64
-	report, output      string
-	binary              string
-	rate, quiet         float64
-	recovery            time.Duration
-	logger              *slog.Logger
-	reportRoot, started string
+	nodes, clients, minOK int
+	length                time.Duration
+	workloads, nemeses    []string
+	mix, loopback         bool
+	seed                  uint64
+	report, output        string
+	binary, database      string
+	rate, quiet           float64
+	recovery              time.Duration
+	logger                *slog.Logger
+	reportRoot, started   string
 }
 
 func newRun(out, errOut io.Writer) *cobra.Command {
@@ -69,6 +69,7 @@ then under each nemesis in turn. The history of each stage is checked. Nemeses t
 	fs.DurationVar(&f.length, "for", 10*time.Minute, "`LENGTH` of the run, excluding checks and slow recoveries")
 	fs.StringSliceVar(&f.workloads, "workload", []string{"all"}, "`NAMES` of workloads, which run concurrently, or all")
 	fs.StringSliceVar(&f.nemeses, "nemesis", []string{"all"}, "`NAMES` or classes (F01) of nemeses, all, or none")
+	fs.StringVar(&f.database, "database", "", "run the spread workloads on the shards of shardkv; `MODE` is embedded, agent (a process beside each node) or mixed")
 	fs.BoolVar(&f.mix, "mix", false, "inject pairs of nemeses instead of one after the other")
 	fs.Uint64Var(&f.seed, "seed", 0, "`SEED` of all random choices, such as order, durations and target nodes (default: the time)")
 	fs.StringVar(&f.report, "report", "", "`DIR` of the report (default: out/jepsen/ and the time)")
@@ -76,6 +77,7 @@ then under each nemesis in turn. The history of each stage is checked. Nemeses t
 	fs.BoolVar(&f.loopback, "loopback", false, "run nodes on the loopback interface: needs no root, but skips nemeses that need namespaces")
 	fs.Float64Var(&f.rate, "min-rate", limits.Rate, "minimum operations per second without faults")
 	fs.Float64Var(&f.quiet, "min-quiet-rate", limits.QuietRate, "minimum operations per second between faults")
+	fs.IntVar(&f.minOK, "min-operations", 0, "minimum number of successful operations")
 	fs.DurationVar(&f.recovery, "max-recovery", limits.Recovery, "maximum time after a fault until all clients succeed")
 	fs.StringVarP(&f.output, "output", "o", "text", "text or json")
 	return c
@@ -117,7 +119,18 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 	if f.rate <= 0 || f.quiet <= 0 || f.recovery <= 0 {
 		problems = append(problems, errors.New("--min-rate, --min-quiet-rate and --max-recovery must be above 0: an idle run must not pass"))
 	}
+	if !slices.Contains([]jepsen.Database{"", jepsen.Embedded, jepsen.Agent, jepsen.Mixed}, jepsen.Database(f.database)) {
+		problems = append(problems, fmt.Errorf("unknown --database %s: use embedded, agent or mixed", f.database))
+	}
+	if f.database != "" && slices.Contains(f.workloads, "all") {
+		f.workloads = jepsen.ShardWorkloads()
+	}
 	ks, err := kinds(f.workloads)
+	for _, k := range ks {
+		if f.database != "" && !slices.Contains(jepsen.ShardWorkloads(), k.Name) {
+			problems = append(problems, fmt.Errorf("--workload %s cannot run on shards: use %s", k.Name, strings.Join(jepsen.ShardWorkloads(), ", ")))
+		}
+	}
 	if err != nil {
 		problems = append(problems, err)
 	} else if f.clients < len(ks) || f.clients > maxClients {
@@ -146,6 +159,14 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 	if !slices.ContainsFunc(ks, func(k linearizability.Kind) bool { return k.SplitKey != nil }) {
 		missing[jepsen.Ranges] = "no workload uses a keyspace with many ranges"
 	}
+	if f.database == "" {
+		missing[jepsen.Shards] = "needs --database"
+	} else {
+		missing[jepsen.Ranges] = "shards do not split"
+	}
+	if f.database == "" || jepsen.Database(f.database) == jepsen.Embedded {
+		missing[jepsen.Agents] = "needs --database agent or mixed"
+	}
 	nemeses, skipped, err := jepsen.Select(f.nemeses, missing)
 	if err != nil {
 		return usagef("--nemesis: %w", err)
@@ -161,7 +182,7 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 	}
 	rep, err := f.start(ctx, dir, jepsen.Options{
 		Name: filepath.Base(dir), Dir: dir, Workloads: ks, Nemeses: nemeses, Skipped: skipped, Mix: f.mix, Clients: f.clients,
-		Length: f.length, Seed: f.seed, Logger: f.logger,
+		Length: f.length, Seed: f.seed, MinOK: f.minOK, Logger: f.logger,
 		Limits: jepsen.Limits{Rate: f.rate, QuietRate: f.quiet, Recovery: f.recovery},
 	})
 	if err != nil {
@@ -184,7 +205,7 @@ func (f *runFlags) start(ctx context.Context, dir string, o jepsen.Options) (rep
 		return nil, fmt.Errorf("report: %w", err)
 	}
 	stores := filepath.Join(dir, "cluster")
-	c, err := jepsen.Start(ctx, jepsen.Config{Nodes: f.nodes, Dir: stores, Binary: f.binary, Loopback: f.loopback, Logger: f.logger})
+	c, err := jepsen.Start(ctx, jepsen.Config{Nodes: f.nodes, Dir: stores, Binary: f.binary, Loopback: f.loopback, Database: jepsen.Database(f.database), Logger: f.logger})
 	if err != nil {
 		return nil, err
 	}

@@ -53,6 +53,9 @@ func run(ctx context.Context, args []string) error {
 	listen := f.String("listen", "127.0.0.1:7500", "serve: address for clients of the database")
 	at := f.String("cairn", "127.0.0.1:7400", "address of Cairn: of its node in this process, or of any node")
 	join := f.String("join", "", "serve: addresses of the cluster's first Cairn nodes, this one included")
+	locality := f.String("locality", "", "serve: location of the node, such as zone=a")
+	replaceLost := f.Bool("replace-lost", false, "serve: retire the previous node at this address, whose store is lost")
+	unsafe := f.Bool("unsafe-testing", false, "serve: let tests inject disk and clock faults into the node")
 	socket := f.String("socket", "", "serve: let the Cairn node of another process manage the shards, through this Unix socket; --cairn and --join are unused")
 	group := f.String("group", "demo", "name of the shard group")
 	if err := f.Parse(args[1:]); err != nil {
@@ -61,7 +64,7 @@ func run(ctx context.Context, args []string) error {
 	if args[0] == "serve" {
 		manage := withNode(cairn.Config{
 			Store: filepath.Join(*dir, "cairn"), Name: *name, Listen: *at, Join: strings.FieldsFunc(*join, func(r rune) bool { return r == ',' }),
-			Logger: slog.New(slog.NewTextHandler(os.Stderr, nil)),
+			Locality: *locality, ReplaceLost: *replaceLost, UnsafeTesting: *unsafe, Logger: slog.New(slog.NewTextHandler(os.Stderr, nil)),
 		}, *group)
 		if *socket != "" {
 			manage = func(ctx context.Context, db *shardkv.DB, _ string) error { return agent.Serve(ctx, *socket, db) }
@@ -113,8 +116,10 @@ func serve(ctx context.Context, listen, dir string, manage func(ctx context.Cont
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	go func() { cancel(db.Serve(l)) }()
-	err = manage(ctx, db, l.Addr().String()) // until ctx ends; the shards are handed over
-	return errors.Join(err, db.Close())
+	if err := manage(ctx, db, l.Addr().String()); err != nil && !errors.Is(err, context.Canceled) {
+		return err // the node may still be calling the database, so leave it open
+	}
+	return db.Close()
 }
 
 // withNode lets a Cairn node in this process manage the shards.
@@ -126,12 +131,13 @@ func withNode(cfg cairn.Config, group string) func(context.Context, *shardkv.DB,
 			return err
 		}
 		select {
-		case err = <-node.Fatal():
+		case err := <-node.Fatal():
+			return err // Stop could block on a failed disk
 		case <-ctx.Done():
 		}
 		stopping, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 		defer cancel()
-		return errors.Join(err, node.Stop(stopping))
+		return node.Stop(stopping)
 	}
 }
 

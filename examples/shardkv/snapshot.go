@@ -50,13 +50,15 @@ func (r *replica) startCopy(conn *grpc.ClientConn) {
 	r.write(b)
 	r.db.wg.Go(func() {
 		defer cancel()
-		slog.Info("copy started", "shard", r.id)
 		rpc, err := kvpb.NewShardKVClient(conn).Snapshot(ctx, req)
 		for part := (&kvpb.SnapshotResponse{}); err == nil && part.Meta == nil; {
 			sum := part.Checksum
 			if part, err = rpc.Recv(); err == nil {
 				r.db.admit(ctx, part)
 				err = r.install(ctx, part, sum)
+			}
+			if err == nil && sum == 0 {
+				slog.Info("copy started", "shard", r.id)
 			}
 		}
 		if slog.Info("copy ended", "shard", r.id, "error", err); err != nil {

@@ -25,6 +25,7 @@ var layers = []struct {
 	{layer: 3, packages: []string{"shard/agent"}, sees: []string{"api", "shard", "internal"}},
 	{layer: 3, packages: []string{"client"}, sees: []string{"internal", "api", "meta/route", "shard"}},
 	{layer: 3, packages: []string{"linearizability"}, sees: []string{"internal", "api"}},
+	{layer: 4, packages: []string{"examples/shardkv"}, sees: []string{"api", "client", "shard"}},
 	{layer: 4, packages: []string{"node/store"}},
 	{layer: 4, packages: []string{"node/systable"}},
 	{layer: 4, packages: []string{"node/events"}},
@@ -42,7 +43,7 @@ var layers = []struct {
 	{layer: 9, packages: []string{"linearizability/sim", "linearizability/jepsen"}},
 	{layer: 9, packages: []string{"cairntest"}},
 	{layer: 9, packages: []string{"."}},
-	{layer: 10, packages: []string{"examples"}, sees: []string{"api", "client", "shard"}},
+	{layer: 10, packages: []string{"examples"}, sees: []string{"api", "client", "examples/shardkv", "shard"}},
 	{layer: 10, packages: []string{"cmd"}},
 }
 

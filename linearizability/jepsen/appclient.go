@@ -9,6 +9,7 @@ import (
 
 	goclient "github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/shard"
 )
 
 // An appClient behaves like an application: it uses Cairn's Go client, with a timeout of one second per call. Planned operations, such as a drain,
@@ -25,6 +26,7 @@ const (
 // appClient is a running application client.
 type appClient struct {
 	client *goclient.Client
+	group  *shardGroup // if set, every other worker writes to its shards
 	stop   chan struct{}
 	wg     sync.WaitGroup
 	calls  atomic.Int64
@@ -49,7 +51,7 @@ func (c *Cluster) newAppClient(ctx context.Context) (*appClient, error) {
 	if err != nil {
 		return nil, err
 	}
-	k := &appClient{client: cl, stop: make(chan struct{})}
+	k := &appClient{client: cl, group: c.group, stop: make(chan struct{})}
 	for i := range appWorkers {
 		k.wg.Go(func() { k.work(i) })
 	}
@@ -71,7 +73,9 @@ func (k *appClient) work(i int) {
 		call, done := context.WithTimeout(ctx, appTimeout)
 		var err error
 		what := "a put"
-		if n%2 == 0 {
+		if k.group != nil && i%2 == 1 {
+			err = k.group.probe(call, shard.ID(n%groupShards))
+		} else if n%2 == 0 {
 			_, err = k.client.Put(call, key, fmt.Append(nil, n))
 		} else {
 			what = "a get"

@@ -14,7 +14,7 @@ const Namespaces Capability = "namespaces"
 
 // AllNemeses returns all nemeses.
 func AllNemeses() []Nemesis {
-	return slices.Concat(killNemeses(), pauseNemeses(), partitionNemeses(), linkNemeses(), clockNemeses(), diskNemeses(), membershipNemeses(), copyNemeses(), rangeNemeses())
+	return slices.Concat(killNemeses(), pauseNemeses(), partitionNemeses(), linkNemeses(), clockNemeses(), diskNemeses(), membershipNemeses(), copyNemeses(), rangeNemeses(), shardNemeses())
 }
 
 // MissingCapabilities tests which capabilities this machine lacks, and returns them with the reasons.

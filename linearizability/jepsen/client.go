@@ -173,7 +173,7 @@ func (l *clientPool) caller(node int, ks keyspace) *caller {
 
 // connect opens the connection unless it is open.
 func (c *caller) connect(ctx context.Context) (err error) {
-	if c.conn != nil {
+	if c.conn != nil || c.keyspace.group != nil {
 		return nil
 	}
 	all := c.load.endpoints()
@@ -199,6 +199,9 @@ func (c *caller) do(ctx context.Context, req proto.Message, final bool) (*linear
 func (c *caller) execute(ctx context.Context, req proto.Message) (proto.Message, error) {
 	if f, ok := req.(*followpb.FollowRequest); ok {
 		return result(c.follow(ctx, f))
+	}
+	if g := c.keyspace.group; g != nil {
+		return g.call(ctx, c.load.splitKey(firstKey(req)), req)
 	}
 	return c.conn.call(ctx, req)
 }

@@ -25,7 +25,7 @@ var errNotServed = errors.New("request refused")
 
 // askNode executes an AskRequest over its own connection. An error from the node itself is part of the response. Network errors are returned.
 func askNode(ctx context.Context, req *askpb.AskRequest) (*askpb.AskResponse, error) {
-	l, err := dial(ctx, req.Address, keyspace{base.KeyspaceID(req.KeyspaceId), req.Keyspace})
+	l, err := dial(ctx, req.Address, keyspace{id: base.KeyspaceID(req.KeyspaceId), name: req.Keyspace})
 	if err != nil {
 		return nil, err
 	}

@@ -27,6 +27,7 @@ type Config struct {
 	Binary string // path of the cairn binary; built into Dir if empty
 	// Loopback runs all nodes on the loopback interface. This needs no root privileges, but links cannot be cut.
 	Loopback bool
+	Database Database
 	Logger   *slog.Logger
 }
 
@@ -37,6 +38,8 @@ type Cluster struct {
 	network     *network // nil on the loopback interface
 	logger      *slog.Logger
 	splits      splitState
+	group       *shardGroup   // nil without a database
+	sockets     string        // directory of the agents' sockets
 	spare       *Node         // joins only in the nemesis join-one
 	concurrent  atomic.Bool   // concurrent nemeses are active
 	appKeyspace atomic.Uint64 // keyspace of application clients; 0 if not created yet
@@ -66,11 +69,8 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	}
 	c = &Cluster{binary: cfg.Binary, logger: cfg.Logger}
 	if c.binary == "" {
-		c.binary = filepath.Join(cfg.Dir, "cairn")
-		build := exec.CommandContext(ctx, "go", "build", "-trimpath", "-o", c.binary, "github.com/cairndb/cairn/cmd/cairn")
-		build.Env = append(os.Environ(), "CGO_ENABLED=0")
-		if out, err := build.CombinedOutput(); err != nil {
-			return nil, fmt.Errorf("building the binary: %w\n%s", err, out)
+		if c.binary, err = build(ctx, cfg.Dir, "cairn"); err != nil {
+			return nil, err
 		}
 	}
 	started := c // the deferred function runs when c is nil
@@ -95,6 +95,11 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 		}
 		c.Nodes = append(c.Nodes, n)
 	}
+	if cfg.Database != "" {
+		if err := c.addDatabases(ctx, cfg); err != nil {
+			return nil, err
+		}
+	}
 	for _, n := range c.Nodes {
 		if err := n.start(); err != nil {
 			return nil, err
@@ -103,7 +108,21 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	if err := c.waitReady(ctx); err != nil {
 		return nil, err
 	}
-	return c, c.setPolicy(ctx)
+	if err := c.setPolicy(ctx); err != nil || cfg.Database == "" {
+		return c, err
+	}
+	return c, c.createShardGroup(ctx)
+}
+
+// build builds a command of this module into dir, and returns its path.
+func build(ctx context.Context, dir, name string) (string, error) {
+	binary := filepath.Join(dir, name)
+	cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-o", binary, "github.com/cairndb/cairn/cmd/"+name)
+	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return "", fmt.Errorf("building %s: %w\n%s", name, err, out)
+	}
+	return binary, nil
 }
 
 // createAddresses returns an address for each node, in its own namespace or on the loopback interface.
@@ -255,6 +274,16 @@ func (c *Cluster) allNodes() []*Node {
 	return append(slices.Clone(c.Nodes), c.spare)
 }
 
+// processes returns all nodes and their agents.
+func (c *Cluster) processes() (out []*Node) {
+	for _, n := range c.allNodes() {
+		if out = append(out, n); n.agent != nil {
+			out = append(out, n.agent)
+		}
+	}
+	return out
+}
+
 // All returns the nodes, without the spare node.
 func (c *Cluster) All() []*Node { return c.Nodes }
 
@@ -307,7 +336,7 @@ func (c *Cluster) Unshape(from, to int) error {
 
 // Findings returns unexpected exits and panics of processes.
 func (c *Cluster) Findings() (found []error) {
-	for _, n := range c.allNodes() {
+	for _, n := range c.processes() {
 		found = append(found, n.problems()...)
 	}
 	return found
@@ -316,13 +345,16 @@ func (c *Cluster) Findings() (found []error) {
 // Close kills all processes and removes their network. Stores and logs remain.
 func (c *Cluster) Close() error {
 	var errs []error
+	if c.group != nil {
+		errs = append(errs, c.group.close())
+	}
 	for _, n := range c.allNodes() {
 		errs = append(errs, n.end(syscall.SIGKILL))
 	}
 	if c.network != nil {
 		errs = append(errs, c.network.remove())
 	}
-	return errors.Join(errs...)
+	return errors.Join(append(errs, os.RemoveAll(c.sockets))...)
 }
 
 // freeAddresses returns addresses with free ports. Another process could use them first.

@@ -22,8 +22,12 @@ type chooseNodes func(ctx context.Context, c *Cluster, r *base.Rand) ([]int, err
 
 func one(_ context.Context, c *Cluster, r *base.Rand) ([]int, error) { return drawNodes(c, r, 1), nil }
 
-// leader chooses the leader of the clients' range. If there is none, because another nemesis is active, it chooses any node.
+// leader chooses the leader of the clients' range. If there is none, because another nemesis is active, it chooses any node. With a database,
+// it chooses the node that leads the most shards.
 func leader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
+	if c.group != nil {
+		return []int{c.busiest(drawNodes(c, r, c.Len()))}, nil
+	}
 	ask, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	i, err := c.Leader(ask, base.KeyspaceDefault)

@@ -98,7 +98,7 @@ func (c *Cluster) waitReplicated(ctx context.Context) error {
 		for i := range c.Nodes { // some nodes may be down or have old information
 			st, err := c.status(ctx, i)
 			if err == nil {
-				err = errors.Join(replicated(st, want), allVotersOnMembers(st))
+				err = errors.Join(replicated(st, want), allVotersOnMembers(st), copiesComplete(st))
 			}
 			if err == nil {
 				return nil

@@ -25,6 +25,9 @@ type Node struct {
 	args   []string
 	enter  []string // command that runs the binary in the node's namespace; empty on the loopback interface
 
+	endpoint string // of the database; empty without one
+	agent    *Node  // the database's process, if it has its own
+
 	mu            sync.Mutex
 	cmd           *exec.Cmd
 	done          chan struct{} // closed when the process has ended
@@ -57,10 +60,15 @@ func (n *Node) running() bool {
 	}
 }
 
-// start starts a process on the store unless one is running.
+// start starts the node's processes, except those that are running.
 func (n *Node) start() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	if n.agent != nil && !n.retired {
+		if err := n.agent.start(); err != nil {
+			return err
+		}
+	}
 	if n.running() || n.retired {
 		return nil
 	}
@@ -101,8 +109,15 @@ func (n *Node) expectExit(yes bool) {
 	n.mu.Unlock()
 }
 
-// end sends a signal and waits until the process has ended.
+// end sends a signal to the node, then to its agent, and waits until each has ended.
 func (n *Node) end(s syscall.Signal) error {
+	if n.agent == nil {
+		return n.endProcess(s)
+	}
+	return errors.Join(n.endProcess(s), n.agent.pause(false), n.agent.end(s))
+}
+
+func (n *Node) endProcess(s syscall.Signal) error {
 	n.mu.Lock()
 	if !n.running() {
 		n.mu.Unlock()
@@ -125,8 +140,16 @@ func (n *Node) end(s syscall.Signal) error {
 	}
 }
 
-// pause stops or continues the process. It does nothing if another nemesis has killed the process.
+// pause stops or continues the node and its agent.
 func (n *Node) pause(stop bool) error {
+	if n.agent == nil {
+		return n.pauseProcess(stop)
+	}
+	return errors.Join(n.pauseProcess(stop), n.agent.pause(stop))
+}
+
+// pauseProcess stops or continues the process. It does nothing if another nemesis has killed the process.
+func (n *Node) pauseProcess(stop bool) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if !n.running() || n.paused == stop {

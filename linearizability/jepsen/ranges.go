@@ -21,8 +21,9 @@ const Ranges Capability = "ranges"
 
 // keyspace identifies a keyspace of a run.
 type keyspace struct {
-	id   base.KeyspaceID
-	name string // name in requests; empty for default
+	id    base.KeyspaceID
+	name  string      // name in requests; empty for default
+	group *shardGroup // set if the keys are in shardkv
 }
 
 func defaultKeyspace() keyspace { return keyspace{id: base.KeyspaceDefault} }

@@ -29,6 +29,7 @@ type Options struct {
 	Length    time.Duration
 	Seed      uint64
 	Limits    Limits
+	MinOK     int // successful operations that the run needs to pass
 	Logger    *slog.Logger
 }
 
@@ -86,12 +87,14 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 	if err := os.MkdirAll(r.Dir, 0o755); err != nil {
 		return nil, fmt.Errorf("report: %w", err)
 	}
-	if slices.ContainsFunc(r.Workloads, func(k linearizability.Kind) bool { return k.SplitKey != nil }) {
+	if g := r.cluster.group; g != nil {
+		r.manyRanges = keyspace{id: g.id, name: groupName, group: g}
+	} else if slices.ContainsFunc(r.Workloads, func(k linearizability.Kind) bool { return k.SplitKey != nil }) {
 		id, err := r.cluster.CreateKeyspace(ctx, manyRangesKeyspace)
 		if err != nil {
 			return nil, err
 		}
-		r.manyRanges = keyspace{id, manyRangesKeyspace}
+		r.manyRanges = keyspace{id: id, name: manyRangesKeyspace}
 	}
 	watchCtx, stopWatch := context.WithCancel(ctx)
 	watched := make(chan struct{})
@@ -125,6 +128,9 @@ func (r *run) finish() {
 			s.Verdict = "fail"
 		}
 	}
+	if ok := int(rep.Operations.OK); ok < r.MinOK {
+		rep.fail(-1, "throughput", "%d successful operations, want at least %d", ok, r.MinOK)
+	}
 	rep.Passed = len(rep.Failures) == 0
 	rep.Seconds = r.now()
 	rep.Points = r.meter.points(maxPoints)
@@ -157,7 +163,7 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 	for _, err := range r.cluster.Findings() {
 		r.report.fail(-1, "processes", "%v", err)
 	}
-	for _, n := range r.cluster.allNodes() {
+	for _, n := range r.cluster.processes() {
 		name := n.Name + ".log"
 		if _, err := os.Stat(n.Log); errors.Is(err, os.ErrNotExist) {
 			continue // it was never started

@@ -173,6 +173,9 @@ func (r *run) saveData(ctx context.Context, number int, l *clientPool, ks keyspa
 		}
 		if k.content == nil {
 			k.content = own
+			if ks.group != nil {
+				break // only the leaders of shards serve reads
+			}
 			continue
 		}
 		if d := k.content.diff(own, keySet{}); d != "" {
@@ -200,6 +203,9 @@ func readFrom(limit context.Context, address string, ks keyspace, prefix string,
 }
 
 func readOnce(ctx context.Context, address string, ks keyspace, prefix string, like *snapshot) (*snapshot, error) {
+	if ks.group != nil {
+		return ks.group.read(ctx, prefix)
+	}
 	k, err := dial(ctx, address, ks)
 	if err != nil {
 		return nil, err

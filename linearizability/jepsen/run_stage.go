@@ -91,7 +91,11 @@ func keyspaces(works []*stageWorkload) (out []keyspace) {
 
 // drawSplitKey returns a split key for the keyspace with many ranges, next to a recently used key; nil if there is none.
 func (l *clientPool) drawSplitKey(spread base.KeyspaceID, rand *base.Rand) []byte {
-	key := firstKey(l.record.recentRequest(spread, rand))
+	return l.splitKey(firstKey(l.record.recentRequest(spread, rand)))
+}
+
+// splitKey returns the first of the keys that a workload needs together with key; nil if the workload does not support splits.
+func (l *clientPool) splitKey(key string) []byte {
 	for _, w := range l.workloads {
 		if w.splitKey != nil && len(key) > len(w.prefix) && strings.HasPrefix(key, w.prefix) {
 			return w.splitKey([]byte(key))
@@ -258,6 +262,9 @@ func (r *run) rangesServe(limit context.Context, l *clientPool) error {
 	all, err := r.waitCovered(limit)
 	if err != nil {
 		return fmt.Errorf("ranges do not cover their keyspaces: %w", err)
+	}
+	if g := r.manyRanges.group; g != nil {
+		return g.waitServing(limit, allShards())
 	}
 	for i, rg := range all {
 		d := rg.Descriptor_

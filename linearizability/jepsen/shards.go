@@ -1,0 +1,171 @@
+package jepsen
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	goclient "github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/examples/shardkv"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/shard"
+)
+
+// With a database, every node also runs examples/shardkv, and its shard group replaces the keyspace with many ranges. Faults of a node affect the whole
+// machine: both processes, and both directories.
+
+// Database says how the nodes run shardkv. The zero value means not at all.
+type Database string
+
+// Ways to run the database.
+const (
+	Embedded Database = "embedded" // the Cairn node is in the database's process
+	Agent    Database = "agent"    // each has its own process
+	Mixed    Database = "mixed"    // nodes alternate between the two
+)
+
+// Capabilities of a run with a database.
+const (
+	Shards Capability = "shards"
+	Agents Capability = "agents" // some databases have their own process
+)
+
+const (
+	groupName    = "orders"
+	groupShards  = 12 // few enough that each has a busy history, and enough that each node leads some
+	databasePort = "7500"
+)
+
+// shardGroup is the shard group of a cluster, with a client.
+type shardGroup struct {
+	id     base.KeyspaceID
+	cairn  *goclient.Client
+	routes *goclient.ShardMap
+	kv     *shardkv.Client
+	stale  *shardkv.Client // uses staleRoutes
+}
+
+// addDatabases builds shardkv, and makes all nodes run it.
+func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
+	binary, err := build(ctx, cfg.Dir, "shardkv")
+	if err != nil {
+		return err
+	}
+	addresses, err := c.databaseAddresses(ctx)
+	if err != nil {
+		return err
+	}
+	if c.sockets, err = os.MkdirTemp("", "jepsen"); err != nil { // cfg.Dir may be too long for a socket's path
+		return err
+	}
+	for i, n := range c.allNodes() {
+		c.addDatabase(n, cfg.Database, binary, addresses[i])
+	}
+	return nil
+}
+
+// addDatabase makes a node run shardkv at an endpoint.
+func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
+	n.endpoint = endpoint
+	serve := []string{"serve", "--dir", n.Dir, "--group", groupName, "--listen", endpoint}
+	if mode == Embedded || mode == Mixed && n.Index%2 == 1 {
+		n.binary = binary
+		n.args = append(serve, "--cairn", n.ClientAddr, "--join", strings.Join(endpoints(c), ","), "--locality", "zone="+zone(n.Index), "--unsafe-testing")
+		return
+	}
+	socket := filepath.Join(c.sockets, n.Name)
+	n.args[slices.Index(n.args, n.Dir)] = filepath.Join(n.Dir, "cairn")
+	n.args = append(n.args, "--agent", fmt.Sprintf("group=%s,socket=%s,endpoint=%s", groupName, socket, endpoint))
+	n.agent = &Node{Name: n.Name + "-agent", Log: n.Dir + "-agent.log", binary: binary, args: append(serve, "--socket", socket), enter: n.enter}
+}
+
+// databaseAddresses returns the database's address on each node.
+func (c *Cluster) databaseAddresses(ctx context.Context) (out []string, err error) {
+	nodes := c.allNodes()
+	if c.network == nil {
+		out, err = freeAddresses(ctx, 2*len(nodes)) // the nodes' own ports are still free
+		return slices.DeleteFunc(out, func(a string) bool {
+			return slices.ContainsFunc(nodes, func(n *Node) bool { return n.ClientAddr == a })
+		}), err
+	}
+	for _, n := range nodes {
+		out = append(out, net.JoinHostPort(n.IP, databasePort))
+	}
+	return out, nil
+}
+
+// database returns the process that has the node's database.
+func (n *Node) database() *Node {
+	if n.agent != nil {
+		return n.agent
+	}
+	return n
+}
+
+func (n *Node) databaseDir() string { return filepath.Join(n.Dir, "data") }
+
+// createShardGroup creates the group, and waits until its shards have all copies.
+func (c *Cluster) createShardGroup(ctx context.Context) (err error) {
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	defer cancel()
+	for _, n := range c.Nodes {
+		if _, err := c.waitForRecord(ctx, n, "active", active); err != nil {
+			return err
+		}
+	}
+	g := &shardGroup{}
+	if g.cairn, err = goclient.New(goclient.Config{Endpoints: endpoints(c), DialTimeout: dialTimeout}); err != nil {
+		return err
+	}
+	record, err := g.cairn.CreateShardGroup(ctx, groupName, &metapb.ShardGroup{Shards: groupShards}, nil)
+	if err == nil {
+		g.routes, err = g.cairn.ShardMap(ctx, groupName, "")
+	}
+	if err != nil {
+		return errors.Join(err, g.cairn.Close())
+	}
+	g.id, g.kv, g.stale = base.KeyspaceID(record.KeyspaceId), shardkv.NewClient(g.routes), shardkv.NewClient(&staleRoutes{ShardMap: g.routes})
+	c.group = g
+	return errors.Join(g.waitServing(ctx, allShards()), c.waitReplicated(ctx))
+}
+
+func (g *shardGroup) close() error {
+	g.kv.Close()
+	g.stale.Close()
+	g.routes.Close()
+	return g.cairn.Close()
+}
+
+func allShards() (ids []shard.ID) {
+	for id := range shard.ID(groupShards) {
+		ids = append(ids, id)
+	}
+	return ids
+}
+
+// busiest returns the node among candidates that leads the most shards.
+func (c *Cluster) busiest(candidates []int) int {
+	leads := map[string]int{}
+	for _, id := range allShards() {
+		leads[c.group.routes.Route(id).Leader.Endpoint]++
+	}
+	return slices.MaxFunc(candidates, func(a, b int) int { return leads[c.Nodes[a].endpoint] - leads[c.Nodes[b].endpoint] })
+}
+
+// copiesComplete returns an error if a shard has no leader, or a copy that has not caught up.
+func copiesComplete(st *clusterpb.StatusResponse) error {
+	for _, r := range st.Ranges {
+		behind := slices.ContainsFunc(r.Replicas, func(x *clusterpb.ReplicaEntry) bool { return x.Copying || !x.Reachable })
+		if r.Keyspace == groupName && (behind || r.Descriptor_.GetShardLeader().GetNodeId() != r.LeaderNode) {
+			return fmt.Errorf("range %d: shard leader %v, copies %v", r.Descriptor_.GetRangeId(), r.Descriptor_.GetShardLeader(), r.Replicas)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,153 @@
+package jepsen
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	mvcc "go.etcd.io/etcd/api/v3/mvccpb"
+
+	goclient "github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/examples/shardkv"
+	"github.com/cairndb/cairn/examples/shardkv/kvpb"
+	"github.com/cairndb/cairn/shard"
+)
+
+// This file translates the requests of workloads into transactions of shardkv. Offsets in a shard's log serve as revisions, so all checkers apply.
+
+// ShardWorkloads returns the names of the workloads that can run on shardkv.
+func ShardWorkloads() []string { return []string{"spread", "spread-append", "spread-bank"} }
+
+const (
+	// One of staleShare reads starts at a random copy. With a current map alone, no client would notice a former leader that still serves.
+	staleShare = 8
+	// staleTimeout limits that attempt, because the copy may be unreachable.
+	staleTimeout = 50 * time.Millisecond
+)
+
+// staleRoutes is an outdated map: it names a random copy as the leader.
+type staleRoutes struct{ *goclient.ShardMap }
+
+// Route implements shardkv.Routes.
+func (m *staleRoutes) Route(id shard.ID) goclient.ShardRoute {
+	r := m.ShardMap.Route(id)
+	if len(r.Copies) > 0 {
+		r.Epoch, r.Leader = 1, r.Copies[rand.IntN(len(r.Copies))]
+	}
+	return r
+}
+
+// call executes a request on the shard of a key.
+func (g *shardGroup) call(ctx context.Context, key []byte, req proto.Message) (proto.Message, error) {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	id, txn := goclient.ShardOf(string(key), groupShards), &kvpb.Txn{}
+	translate(txn, req)
+	if reads(req) && rand.IntN(staleShare) == 0 {
+		soon, cancel := context.WithTimeout(ctx, staleTimeout)
+		defer cancel()
+		if result, err := g.stale.Do(soon, id, txn); err == nil {
+			return response(req, result), nil
+		}
+	}
+	result, err := g.kv.Do(ctx, id, txn)
+	switch {
+	case errors.Is(err, shardkv.ErrUnknown):
+		return nil, status.Error(codes.Unknown, err.Error())
+	case err != nil:
+		return nil, status.Error(codes.Aborted, err.Error()) // it had no effect, see hadNoEffect
+	}
+	return response(req, result), nil
+}
+
+// translate adds a request to a transaction. The transactions of ShardWorkloads put keys if they succeed, and otherwise read once.
+func translate(txn *kvpb.Txn, req proto.Message) {
+	switch r := req.(type) {
+	case *pb.RangeRequest:
+		if txn.ReadFrom, txn.ReadTo = r.Key, r.RangeEnd; len(r.RangeEnd) == 0 {
+			txn.ReadTo = append(slices.Clone(r.Key), 0)
+		}
+	case *pb.PutRequest:
+		txn.Puts = append(txn.Puts, &kvpb.Item{Key: r.Key, Value: r.Value})
+	case *pb.DeleteRangeRequest:
+		txn.Deletes = append(txn.Deletes, r.Key)
+	case *pb.TxnRequest:
+		for _, c := range r.Compare {
+			txn.Conditions = append(txn.Conditions, &kvpb.Item{Key: c.Key, Value: c.GetValue(), Modified: uint64(c.GetModRevision())})
+		}
+		for _, op := range r.Success {
+			translate(txn, op.GetRequestPut())
+		}
+		for _, op := range r.Failure {
+			translate(txn, op.GetRequestRange())
+		}
+	}
+}
+
+func response(req proto.Message, result *kvpb.Result) proto.Message {
+	header := &pb.ResponseHeader{Revision: int64(result.Offset)}
+	read := &pb.RangeResponse{Header: header, Count: int64(len(result.Items))}
+	for _, item := range result.Items {
+		read.Kvs = append(read.Kvs, keyValue(item))
+	}
+	switch r := req.(type) {
+	case *pb.PutRequest:
+		return &pb.PutResponse{Header: header}
+	case *pb.DeleteRangeRequest:
+		return &pb.DeleteRangeResponse{Header: header, Deleted: result.Deleted}
+	case *pb.TxnRequest:
+		op, n := &pb.ResponseOp{Response: &pb.ResponseOp_ResponseRange{ResponseRange: read}}, len(r.Failure)
+		if result.Succeeded {
+			op.Response, n = &pb.ResponseOp_ResponsePut{ResponsePut: &pb.PutResponse{Header: header}}, len(r.Success)
+		}
+		return &pb.TxnResponse{Header: header, Succeeded: result.Succeeded, Responses: slices.Repeat([]*pb.ResponseOp{op}, n)}
+	}
+	return read
+}
+
+func keyValue(i *kvpb.Item) *mvcc.KeyValue {
+	return &mvcc.KeyValue{Key: i.Key, Value: i.Value, CreateRevision: int64(i.Created), ModRevision: int64(i.Modified), Version: int64(i.Version)}
+}
+
+// read reads the keys below a prefix from the leaders of all shards.
+func (g *shardGroup) read(ctx context.Context, prefix string) (*snapshot, error) {
+	out := &snapshot{keys: make(map[string]uint64)}
+	for _, id := range allShards() {
+		result, err := g.kv.Do(ctx, id, &kvpb.Txn{ReadFrom: []byte(prefix), ReadTo: prefixEnd(prefix)})
+		if err != nil {
+			return nil, err
+		}
+		for _, item := range result.Items {
+			out.keys[string(item.Key)] = fingerprint(keyValue(item))
+		}
+	}
+	return out, nil
+}
+
+// probe writes a key that no workload uses.
+func (g *shardGroup) probe(ctx context.Context, id shard.ID) error {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	_, err := g.kv.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(probeKey)}}})
+	return err
+}
+
+// waitServing waits until each of the shards has accepted a write.
+func (g *shardGroup) waitServing(ctx context.Context, ids []shard.ID) error {
+	for _, id := range ids {
+		for err := g.probe(ctx, id); err != nil; err = g.probe(ctx, id) {
+			if !pause(ctx, nil, pauseRefused) {
+				return fmt.Errorf("a shard accepts no writes: %w", err)
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,175 @@
+package jepsen
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/examples/shardkv/kvpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/shard"
+)
+
+// shardNemeses disturb a database apart from its node. Those that destroy data share the class of replace-one, so that no pair destroys two copies.
+func shardNemeses() []Nemesis {
+	shards, agents := []Capability{Shards}, []Capability{Agents}
+	return []Nemesis{
+		{Name: "kill-agent", Class: "F01", About: "kills a database while its node lives", Needs: agents,
+			Begin: apart("killed the agent of", func(n *Node) error { return n.agent.end(syscall.SIGKILL) })},
+		{Name: "restart-agent", Class: "F01", About: "kills a database and restarts it at once, within its lease", Needs: agents,
+			Begin: apart("restarted the agent of", func(n *Node) error { return errors.Join(n.agent.end(syscall.SIGKILL), n.agent.start()) })},
+		{Name: "pause-agent", Class: "F03", About: "pauses a database while its node runs", Needs: agents,
+			Begin: apart("paused the agent of", func(n *Node) error { return n.agent.pause(true) })},
+		{Name: "kill-node-only", Class: "F01", About: "kills a node while its database lives", Needs: agents,
+			Begin: apart("killed only the node of", func(n *Node) error { return n.endProcess(syscall.SIGKILL) })},
+		{Name: "pause-node-only", Class: "F03", About: "pauses a node while its database runs", Needs: agents,
+			Begin: apart("paused only the node of", func(n *Node) error { return n.pauseProcess(true) })},
+		{Name: "old-agent-state", Class: "F11", About: "restarts a database on a backup from an earlier epoch", Needs: shards, Begin: alone(restoreDatabase)},
+		{Name: "replace-database-disk", Class: "F11", About: "restarts a database without its data; its node keeps its store", Needs: shards, Begin: alone(replaceDisk)},
+		{Name: "break-copy", Class: "F11", About: "kills the source or the target of a copy halfway; the move must still complete", Needs: shards, Begin: alone(breakCopy)},
+		{Name: "lose-index", Class: "F11", About: "kills a majority of the index range for a minute: shards with a majority must serve", Needs: shards, Begin: alone(loseIndex)},
+	}
+}
+
+// apart returns a nemesis that disturbs one of the two processes of the busiest node that has two. All shards must serve meanwhile.
+func apart(verb string, do func(*Node) error) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+		n := c.Nodes[c.busiest(slices.DeleteFunc(drawNodes(c, r, c.Len()), func(i int) bool { return c.Nodes[i].agent == nil }))]
+		what, err := verb+" "+n.Name, do(n)
+		if err == nil && c.onlyNemesis() {
+			c.checkFailover(ctx, what, allShards())
+		}
+		return what, func(context.Context) error { return errors.Join(n.pause(false), n.start()) }, err
+	}
+}
+
+// checkFailover records a violation unless the shards serve soon.
+func (c *Cluster) checkFailover(ctx context.Context, after string, ids []shard.ID) {
+	soon, cancel := context.WithTimeout(ctx, zoneTimeout)
+	defer cancel()
+	if err := c.group.waitServing(soon, ids); err != nil {
+		c.violated("shards with a majority serve", "%s; %s later %v", after, zoneTimeout, err)
+	}
+}
+
+// alone wraps a nemesis that starts from complete copies, and needs control of all processes.
+func alone(begin beginFunc) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+		if !c.onlyNemesis() {
+			return "nothing: another fault is active", nil, nil
+		}
+		if err := c.waitReplicated(ctx); err != nil {
+			return "", nil, err
+		}
+		return begin(ctx, c, r)
+	}
+}
+
+// replaceDisk restarts the database at once, so that its empty copies take part in the choice of the next leaders.
+func replaceDisk(_ context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
+	return "deleted the data of " + n.database().Name, nil, errors.Join(n.database().end(syscall.SIGKILL), os.RemoveAll(n.databaseDir()), n.start())
+}
+
+// restoreDatabase backs up a database, lets it acknowledge more writes, and restarts it on the backup. It waits for new leaders first: a copy that forgets
+// writes of the current epoch is not detected, and must not take part in their choice (see docs/life-of-a-shard.md).
+func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
+	db, dir := n.database(), n.databaseDir()
+	backup := dir + ".backup"
+	err := errors.Join(db.end(syscall.SIGKILL), os.CopyFS(backup, os.DirFS(dir)), n.start(), c.group.waitServing(ctx, allShards()), c.waitReplicated(ctx))
+	if err == nil {
+		err = errors.Join(db.end(syscall.SIGKILL), os.RemoveAll(dir), os.Rename(backup, dir), c.group.waitServing(ctx, allShards()), n.start())
+	}
+	return "restored a backup of the data of " + db.Name, nil, err
+}
+
+// A shard with ballast takes long enough to copy that the harness can interrupt it.
+const ballastItems, ballastBytes = 32, 512 << 10
+
+// breakCopy moves a copy of a large shard, and kills one of the two databases when the target logs that it has received a part.
+func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	const id = 0
+	unload := &kvpb.Txn{}
+	for i := range ballastItems {
+		item := &kvpb.Item{Key: fmt.Append(nil, "ballast/", i), Value: make([]byte, ballastBytes)}
+		_, _ = rand.Read(item.Value) // never fails
+		if _, err := c.group.kv.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{item}}); err != nil {
+			return "", nil, err
+		}
+		unload.Deletes = append(unload.Deletes, item.Key)
+	}
+	move, source, target, err := c.planMove(ctx)
+	if what, err := c.countOperation("break-copy", err); err != nil || what != "" {
+		return what, nil, err
+	}
+	logged := func(message string) int {
+		raw, _ := os.ReadFile(target.database().Log) // the wait below reports a missing log
+		return strings.Count(string(raw), message)
+	}
+	const started, completed = "copy started shard=0\n", "copy ended shard=0 error=<nil>"
+	starts, completions := logged(started), logged(completed)
+	op, err := c.startOperation(ctx, move)
+	for err == nil && logged(started) == starts {
+		if !pause(ctx, nil, time.Millisecond) {
+			err = fmt.Errorf("%s started no copy: %w", target.Name, ctx.Err())
+		}
+	}
+	if err != nil {
+		return "", nil, err
+	}
+	victim := []*Node{source, target}[r.Int63n(2)].database()
+	heal := func(ctx context.Context) error {
+		if err := victim.start(); err != nil {
+			return err
+		}
+		if got, err := c.watchOperation(ctx, op, operationEnded); err != nil || got.State != metapb.OperationState_OPERATION_STATE_DONE {
+			return errors.Join(err, fmt.Errorf("the move did not complete: %s", opText(got)))
+		}
+		result, err := c.group.kv.Do(ctx, id, unload)
+		if err == nil && result.Deleted != ballastItems {
+			c.violated("acknowledged writes survive", "the new copy has %d of %d items", result.Deleted, ballastItems)
+		}
+		return err
+	}
+	if err = victim.end(syscall.SIGKILL); logged(completed) > completions {
+		c.violated("nemeses have an effect", "the copy was complete before %s was killed", victim.Name)
+	}
+	return fmt.Sprintf("killed %s during a copy from %s to %s", victim.Name, source.Name, target.Name), heal, err
+}
+
+// planMove returns an operation that replaces a follower of shard 0 by a new copy, which then leads.
+func (c *Cluster) planMove(ctx context.Context) (move *metapb.Operation, source, target *Node, err error) {
+	st, err := c.status(ctx, 0)
+	if err != nil {
+		return nil, nil, nil, err
+	}
+	d := descriptorsOf(st, c.group.id)[0]
+	move = &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE, RangeId: d.RangeId}
+	var follower uint64
+	for _, n := range c.Nodes {
+		rec, err := c.nodeRecord(ctx, n)
+		switch {
+		case err != nil:
+			return nil, nil, nil, err
+		case rec.NodeId == d.ShardLeader.GetNodeId():
+			source = n
+		case hasReplicaAt(st.Nodes, d, n.ClientAddr):
+			follower = rec.NodeId
+		default:
+			target, move.Leader = n, rec.NodeId
+		}
+	}
+	if source == nil || target == nil {
+		return nil, nil, nil, &refusal{"the shard has no leader, or every node has a copy"}
+	}
+	move.Voters = []uint64{d.ShardLeader.NodeId, follower, move.Leader}
+	return move, source, target, nil
+}

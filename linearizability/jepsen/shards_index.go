@@ -1,0 +1,94 @@
+package jepsen
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/shard"
+)
+
+// indexOutage is longer than every timeout of a node that depends on Cairn's own ranges.
+const indexOutage = time.Minute
+
+// loseIndex kills a majority of the index range. Shards that keep a majority must fail over, and then accept every write. Halfway it kills and restarts another
+// node. With seven nodes or more, some shard fails over from that node, too.
+func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	st, err := c.status(ctx, 0)
+	if err != nil {
+		return "", nil, err
+	}
+	holders := func(d *metapb.RangeDescriptor) []int {
+		return slices.DeleteFunc(drawNodes(c, r, c.Len()), func(i int) bool { return !hasReplicaAt(st.Nodes, d, c.Nodes[i].ClientAddr) })
+	}
+	shards, index := descriptorsOf(st, c.group.id), holders(descriptorsOf(st, base.KeyspaceMeta)[0])
+	spared := holders(shards[0]) // killed last
+	slices.SortStableFunc(index, func(a, b int) int { return slices.Index(spared, a) - slices.Index(spared, b) })
+	lost := index[:len(index)/2+1]
+	withMajority := func() (ids []shard.ID) {
+		for id, d := range shards {
+			if 2*len(slices.DeleteFunc(holders(d), func(i int) bool { return !c.Nodes[i].Running() })) > len(d.Replicas) {
+				ids = append(ids, shard.ID(id))
+			}
+		}
+		return ids
+	}
+	heal := func(ctx context.Context) (err error) {
+		for i := range c.Nodes {
+			err = errors.Join(err, c.Restart(ctx, i))
+		}
+		return err
+	}
+	for _, i := range lost {
+		err = errors.Join(err, c.Kill(i))
+	}
+	serving := withMajority()
+	if err == nil && len(serving) == 0 {
+		err = &refusal{"no shard has a majority without the nodes of the index: use five nodes or more"}
+	}
+	if what, err := c.countOperation("lose-index", err); err != nil || what != "" {
+		return what, heal, err
+	}
+	c.checkServing(ctx, "killed the index", serving)
+	extra := spared[len(spared)-1]
+	for _, i := range spared {
+		if c.Nodes[i].endpoint == c.group.routes.Route(0).Leader.Endpoint && c.Nodes[i].Running() {
+			extra = i
+		}
+	}
+	name := c.Nodes[extra].Name
+	err = c.Kill(extra)
+	fewer := withMajority()
+	c.checkFailover(ctx, "killed "+name+" without the index", fewer)
+	err = errors.Join(err, c.Restart(ctx, extra))
+	c.checkServing(ctx, "restarted "+name+" without the index", serving)
+	return fmt.Sprintf("killed %s: checked %d shards, and %d while %s was down too", c.names(lost), len(serving), len(fewer), name), heal, err
+}
+
+// checkServing records a violation unless the shards serve soon, and then without an error for half of indexOutage.
+func (c *Cluster) checkServing(ctx context.Context, after string, ids []shard.ID) {
+	c.checkFailover(ctx, after, ids)
+	for i, start := 0, time.Now(); time.Since(start) < indexOutage/2 && pause(ctx, nil, appPause); i++ {
+		if err := c.group.probe(ctx, ids[i%len(ids)]); err != nil {
+			c.violated("shards outlive the index", "%s; %s later a write failed: %v", after, time.Since(start).Round(time.Second), err)
+			return
+		}
+	}
+}
+
+// descriptorsOf returns the ranges of a keyspace in the order of their keys.
+func descriptorsOf(st *clusterpb.StatusResponse, ks base.KeyspaceID) (out []*metapb.RangeDescriptor) {
+	for _, r := range st.Ranges {
+		if base.KeyspaceID(r.Descriptor_.GetKeyspaceId()) == ks {
+			out = append(out, r.Descriptor_)
+		}
+	}
+	slices.SortFunc(out, func(a, b *metapb.RangeDescriptor) int { return bytes.Compare(a.Start, b.Start) })
+	return out
+}
