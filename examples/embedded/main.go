@@ -100,7 +100,7 @@ func run(ctx context.Context, dir string) error {
 		return err
 	}
 
-	route := routes.Find(shardkv.ShardOf("greeting", 12))
+	route := routes.Find("greeting")
 	for _, s := range servers {
 		if s.endpoint == route.Leader.Endpoint {
 			fmt.Println("stopping the leader of the key's shard")
