@@ -27,9 +27,15 @@ func (c *Client) CreateKeyspace(ctx context.Context, name string, single bool) (
 
 // DropKeyspace deletes a keyspace with all its data, and returns the number of its ranges.
 func (c *Client) DropKeyspace(ctx context.Context, name string) (ranges uint64, err error) {
+	return c.DropShardGroup(ctx, name, false)
+}
+
+// DropShardGroup deletes a shard group with all its data, and returns the number of its shards. Without force, it refuses a group that has recently served
+// clients.
+func (c *Client) DropShardGroup(ctx context.Context, name string, force bool) (shards uint64, err error) {
 	var resp *clusterpb.DropKeyspaceResponse
 	err = c.callAnyNode(ctx, writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-		resp, err = s.DropKeyspace(ctx, &clusterpb.DropKeyspaceRequest{Name: name}, opts...)
+		resp, err = s.DropKeyspace(ctx, &clusterpb.DropKeyspaceRequest{Name: name, Force: force}, opts...)
 		return err
 	})
 	return resp.GetRanges(), err
@@ -76,7 +82,7 @@ func (c *Client) MergeRange(ctx context.Context, keyspace, key string) (merged *
 }
 
 // CreateShardGroup creates the shards of a database, and returns when they exist. They get leaders as soon as nodes with storage for the group run. placement
-// may be nil. Its Replicas is the number of copies of each shard.
+// may be nil. Its Replicas is the number of copies of each shard. The cluster refuses a placement that its present nodes cannot satisfy.
 func (c *Client) CreateShardGroup(ctx context.Context, name string, g *metapb.ShardGroup, placement *metapb.PlacementPolicy) (*metapb.KeyspaceRecord, error) {
 	var resp *clusterpb.CreateKeyspaceResponse
 	err := c.callAnyNode(ctx, writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {

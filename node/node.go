@@ -270,7 +270,7 @@ func (n *Node) startMember(m *member) error {
 	m.transport.Serve(n.server.Late()) // not before: a store that is loading would deny its replicas
 	n.server.Provide(server.Parts{
 		Router: m.router, Leases: m.leases, Watches: m.watches, Keyspaces: m.ranges.Keyspaces(), Members: m.members, Maintenance: m.maintenance,
-		Operations: m.ops, Store: nodeStore{m.store, m, n.disk},
+		Operations: m.ops, Store: nodeStore{m.store, m, n.disk}, Shards: m.shards, Events: m.events,
 	})
 	return nil
 }

@@ -135,7 +135,7 @@ func (s nodeStatus) NodeStatus(ctx context.Context, node base.NodeID, ranges boo
 		return s.Members.NodeStatus(ctx, node, ranges)
 	}
 	leaders, _ := s.m.store.Leaders()
-	out := &clusterpb.NodeStatusResponse{Store: &clusterpb.StoreMetrics{Leaders: uint64(leaders)}}
+	out := &clusterpb.NodeStatusResponse{Store: &clusterpb.StoreMetrics{Leaders: uint64(leaders)}, Copying: s.m.shards.Copying()}
 	var err error
 	if ranges {
 		out.Replicas, err = s.m.store.LocalReplicas(ctx, 0)

@@ -2034,7 +2034,8 @@ type CreateKeyspaceRequest struct {
 	Name          string                  `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Single        bool                    `protobuf:"varint,2,opt,name=single,proto3" json:"single,omitempty"`                          // always a single range, with etcd's revisions
 	ShardGroup    *metapb.ShardGroup      `protobuf:"bytes,3,opt,name=shard_group,json=shardGroup,proto3" json:"shard_group,omitempty"` // creates a managed keyspace: its ranges hold no keys, but stand for the shards of a database
-	Placement     *metapb.PlacementPolicy `protobuf:"bytes,4,opt,name=placement,proto3" json:"placement,omitempty"`                     // policy of the keyspace; unset: that of the cluster
+	Placement     *metapb.PlacementPolicy `protobuf:"bytes,4,opt,name=placement,proto3" json:"placement,omitempty"`                     // policy of the keyspace; unset: that of the cluster. A shard group is refused if the nodes cannot satisfy it
+	DryRun        bool                    `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`            // only check the request
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2095,6 +2096,13 @@ func (x *CreateKeyspaceRequest) GetPlacement() *metapb.PlacementPolicy {
 		return x.Placement
 	}
 	return nil
+}
+
+func (x *CreateKeyspaceRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
 }
 
 // ChangeShardRequest changes the given fields of cairn.meta.v1.ShardSettings.
@@ -2257,6 +2265,7 @@ func (x *CreateKeyspaceResponse) GetKeyspace() *metapb.KeyspaceRecord {
 type DropKeyspaceRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Force         bool                   `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"` // drop a shard group even if it has recently served clients
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2296,6 +2305,13 @@ func (x *DropKeyspaceRequest) GetName() string {
 		return x.Name
 	}
 	return ""
+}
+
+func (x *DropKeyspaceRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
 }
 
 type DropKeyspaceResponse struct {
@@ -3359,6 +3375,7 @@ func (x *AnnounceResponse) GetRoot() *metapb.RangeDescriptor {
 type StatusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ranges        bool                   `protobuf:"varint,1,opt,name=ranges,proto3" json:"ranges,omitempty"`
+	ShardGroups   bool                   `protobuf:"varint,2,opt,name=shard_groups,json=shardGroups,proto3" json:"shard_groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3400,11 +3417,19 @@ func (x *StatusRequest) GetRanges() bool {
 	return false
 }
 
+func (x *StatusRequest) GetShardGroups() bool {
+	if x != nil {
+		return x.ShardGroups
+	}
+	return false
+}
+
 type StatusResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId     uint64                 `protobuf:"varint,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	Nodes         []*NodeEntry           `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	Ranges        []*RangeEntry          `protobuf:"bytes,3,rep,name=ranges,proto3" json:"ranges,omitempty"`
+	ShardGroups   []*ShardGroupStatus    `protobuf:"bytes,4,rep,name=shard_groups,json=shardGroups,proto3" json:"shard_groups,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3456,6 +3481,13 @@ func (x *StatusResponse) GetNodes() []*NodeEntry {
 func (x *StatusResponse) GetRanges() []*RangeEntry {
 	if x != nil {
 		return x.Ranges
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetShardGroups() []*ShardGroupStatus {
+	if x != nil {
+		return x.ShardGroups
 	}
 	return nil
 }
@@ -3862,6 +3894,8 @@ type NodeStatusRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ranges        bool                   `protobuf:"varint,1,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	RangeId       uint64                 `protobuf:"varint,2,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"` // with ranges: return only the replica of this range; 0: all replicas
+	Shards        *ListShardsRequest     `protobuf:"bytes,3,opt,name=shards,proto3" json:"shards,omitempty"`                   // also return agents and shards; an empty group selects all agents
+	Events        *ListEventsRequest     `protobuf:"bytes,4,opt,name=events,proto3" json:"events,omitempty"`                   // also return events
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3910,12 +3944,30 @@ func (x *NodeStatusRequest) GetRangeId() uint64 {
 	return 0
 }
 
+func (x *NodeStatusRequest) GetShards() *ListShardsRequest {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+func (x *NodeStatusRequest) GetEvents() *ListEventsRequest {
+	if x != nil {
+		return x.Events
+	}
+	return nil
+}
+
 type NodeStatusResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          *metapb.NodeRecord     `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Replicas      []*ReplicaStatus       `protobuf:"bytes,2,rep,name=replicas,proto3" json:"replicas,omitempty"`
 	Store         *StoreMetrics          `protobuf:"bytes,3,opt,name=store,proto3" json:"store,omitempty"`
 	Supports      []*SupportEntry        `protobuf:"bytes,4,rep,name=supports,proto3" json:"supports,omitempty"`
+	Agents        []*AgentStatus         `protobuf:"bytes,5,rep,name=agents,proto3" json:"agents,omitempty"`
+	Shards        []*ShardStatus         `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`
+	Copying       []*ShardCopying        `protobuf:"bytes,7,rep,name=copying,proto3" json:"copying,omitempty"`
+	Events        *ListEventsResponse    `protobuf:"bytes,8,opt,name=events,proto3" json:"events,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3974,6 +4026,34 @@ func (x *NodeStatusResponse) GetStore() *StoreMetrics {
 func (x *NodeStatusResponse) GetSupports() []*SupportEntry {
 	if x != nil {
 		return x.Supports
+	}
+	return nil
+}
+
+func (x *NodeStatusResponse) GetAgents() []*AgentStatus {
+	if x != nil {
+		return x.Agents
+	}
+	return nil
+}
+
+func (x *NodeStatusResponse) GetShards() []*ShardStatus {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+func (x *NodeStatusResponse) GetCopying() []*ShardCopying {
+	if x != nil {
+		return x.Copying
+	}
+	return nil
+}
+
+func (x *NodeStatusResponse) GetEvents() *ListEventsResponse {
+	if x != nil {
+		return x.Events
 	}
 	return nil
 }
@@ -4588,7 +4668,7 @@ var File_api_clusterpb_cluster_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x15api/metapb/meta.proto\"(\n" +
+	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\"(\n" +
 	"\x10ListNodesRequest\x12\x14\n" +
 	"\x05local\x18\x01 \x01(\bR\x05local\"~\n" +
 	"\x11ListNodesResponse\x120\n" +
@@ -4708,13 +4788,14 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06micros\x18\t \x01(\x04R\x06micros\x12\x1a\n" +
 	"\bfindings\x18\n" +
 	" \x01(\x04R\bfindings\x12\x16\n" +
-	"\x06unseen\x18\v \x01(\x04R\x06unseen\"\xbd\x01\n" +
+	"\x06unseen\x18\v \x01(\x04R\x06unseen\"\xd6\x01\n" +
 	"\x15CreateKeyspaceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06single\x18\x02 \x01(\bR\x06single\x12:\n" +
 	"\vshard_group\x18\x03 \x01(\v2\x19.cairn.meta.v1.ShardGroupR\n" +
 	"shardGroup\x12<\n" +
-	"\tplacement\x18\x04 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\"\x9e\x01\n" +
+	"\tplacement\x18\x04 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\x12\x17\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\x9e\x01\n" +
 	"\x12ChangeShardRequest\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x1b\n" +
@@ -4728,9 +4809,10 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\"S\n" +
 	"\x16CreateKeyspaceResponse\x129\n" +
-	"\bkeyspace\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\bkeyspace\")\n" +
+	"\bkeyspace\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\bkeyspace\"?\n" +
 	"\x13DropKeyspaceRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\".\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\".\n" +
 	"\x14DropKeyspaceResponse\x12\x16\n" +
 	"\x06ranges\x18\x01 \x01(\x04R\x06ranges\"\x16\n" +
 	"\x14ListKeyspacesRequest\"T\n" +
@@ -4799,14 +4881,16 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\alineage\x18\x03 \x01(\v2\x16.cairn.meta.v1.LineageR\alineage\"w\n" +
 	"\x10AnnounceResponse\x12/\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x19.cairn.meta.v1.NodeRecordR\x05nodes\x122\n" +
-	"\x04root\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x04root\"'\n" +
+	"\x04root\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x04root\"J\n" +
 	"\rStatusRequest\x12\x16\n" +
-	"\x06ranges\x18\x01 \x01(\bR\x06ranges\"\x98\x01\n" +
+	"\x06ranges\x18\x01 \x01(\bR\x06ranges\x12!\n" +
+	"\fshard_groups\x18\x02 \x01(\bR\vshardGroups\"\xdf\x01\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x121\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x1b.cairn.cluster.v1.NodeEntryR\x05nodes\x124\n" +
-	"\x06ranges\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.RangeEntryR\x06ranges\"\xaa\x01\n" +
+	"\x06ranges\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.RangeEntryR\x06ranges\x12E\n" +
+	"\fshard_groups\x18\x04 \x03(\v2\".cairn.cluster.v1.ShardGroupStatusR\vshardGroups\"\xaa\x01\n" +
 	"\tNodeEntry\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\x14\n" +
@@ -4847,15 +4931,21 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x05match\x18\x04 \x01(\x04R\x05match\x12\x18\n" +
 	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12\x1c\n" +
 	"\treachable\x18\x06 \x01(\bR\treachable\x12\x18\n" +
-	"\acopying\x18\a \x01(\bR\acopying\"F\n" +
+	"\acopying\x18\a \x01(\bR\acopying\"\xc0\x01\n" +
 	"\x11NodeStatusRequest\x12\x16\n" +
 	"\x06ranges\x18\x01 \x01(\bR\x06ranges\x12\x19\n" +
-	"\brange_id\x18\x02 \x01(\x04R\arangeId\"\xf2\x01\n" +
+	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12;\n" +
+	"\x06shards\x18\x03 \x01(\v2#.cairn.cluster.v1.ListShardsRequestR\x06shards\x12;\n" +
+	"\x06events\x18\x04 \x01(\v2#.cairn.cluster.v1.ListEventsRequestR\x06events\"\xd8\x03\n" +
 	"\x12NodeStatusResponse\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12;\n" +
 	"\breplicas\x18\x02 \x03(\v2\x1f.cairn.cluster.v1.ReplicaStatusR\breplicas\x124\n" +
 	"\x05store\x18\x03 \x01(\v2\x1e.cairn.cluster.v1.StoreMetricsR\x05store\x12:\n" +
-	"\bsupports\x18\x04 \x03(\v2\x1e.cairn.cluster.v1.SupportEntryR\bsupports\"\x8d\x05\n" +
+	"\bsupports\x18\x04 \x03(\v2\x1e.cairn.cluster.v1.SupportEntryR\bsupports\x125\n" +
+	"\x06agents\x18\x05 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\x125\n" +
+	"\x06shards\x18\x06 \x03(\v2\x1d.cairn.cluster.v1.ShardStatusR\x06shards\x128\n" +
+	"\acopying\x18\a \x03(\v2\x1e.cairn.cluster.v1.ShardCopyingR\acopying\x12<\n" +
+	"\x06events\x18\b \x01(\v2$.cairn.cluster.v1.ListEventsResponseR\x06events\"\x8d\x05\n" +
 	"\fStoreMetrics\x12\x14\n" +
 	"\x05syncs\x18\x01 \x01(\x04R\x05syncs\x12#\n" +
 	"\rbytes_written\x18\x02 \x01(\x04R\fbytesWritten\x12\x1d\n" +
@@ -4950,7 +5040,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x16FAILURE_KIND_THROTTLED\x10\x03\x12\x18\n" +
 	"\x14FAILURE_KIND_REFUSED\x10\x04\x12\x1f\n" +
 	"\x1bFAILURE_KIND_SEVERAL_RANGES\x10\x05\x12\x1c\n" +
-	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\x9a\x12\n" +
+	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xcc\x13\n" +
 	"\aCluster\x12Q\n" +
 	"\bIdentity\x12!.cairn.cluster.v1.IdentityRequest\x1a\".cairn.cluster.v1.IdentityResponse\x12E\n" +
 	"\x04Init\x12\x1d.cairn.cluster.v1.InitRequest\x1a\x1e.cairn.cluster.v1.InitResponse\x12E\n" +
@@ -4983,7 +5073,11 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
 	"SafeToStop\x12#.cairn.cluster.v1.SafeToStopRequest\x1a$.cairn.cluster.v1.SafeToStopResponse\x12]\n" +
 	"\fExplainRange\x12%.cairn.cluster.v1.ExplainRangeRequest\x1a&.cairn.cluster.v1.ExplainRangeResponse\x12`\n" +
-	"\rTransferRange\x12&.cairn.cluster.v1.TransferRangeRequest\x1a'.cairn.cluster.v1.TransferRangeResponseB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
+	"\rTransferRange\x12&.cairn.cluster.v1.TransferRangeRequest\x1a'.cairn.cluster.v1.TransferRangeResponse\x12W\n" +
+	"\n" +
+	"ListShards\x12#.cairn.cluster.v1.ListShardsRequest\x1a$.cairn.cluster.v1.ListShardsResponse\x12W\n" +
+	"\n" +
+	"ListEvents\x12#.cairn.cluster.v1.ListEventsRequest\x1a$.cairn.cluster.v1.ListEventsResponseB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
 
 var (
 	file_api_clusterpb_cluster_proto_rawDescOnce sync.Once
@@ -5084,7 +5178,15 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(*metapb.RangeDescriptor)(nil),  // 81: cairn.meta.v1.RangeDescriptor
 	(*metapb.KeyspaceRecord)(nil),   // 82: cairn.meta.v1.KeyspaceRecord
 	(*metapb.Lineage)(nil),          // 83: cairn.meta.v1.Lineage
-	(metapb.ReplicaRole)(0),         // 84: cairn.meta.v1.ReplicaRole
+	(*ShardGroupStatus)(nil),        // 84: cairn.cluster.v1.ShardGroupStatus
+	(metapb.ReplicaRole)(0),         // 85: cairn.meta.v1.ReplicaRole
+	(*ListShardsRequest)(nil),       // 86: cairn.cluster.v1.ListShardsRequest
+	(*ListEventsRequest)(nil),       // 87: cairn.cluster.v1.ListEventsRequest
+	(*AgentStatus)(nil),             // 88: cairn.cluster.v1.AgentStatus
+	(*ShardStatus)(nil),             // 89: cairn.cluster.v1.ShardStatus
+	(*ShardCopying)(nil),            // 90: cairn.cluster.v1.ShardCopying
+	(*ListEventsResponse)(nil),      // 91: cairn.cluster.v1.ListEventsResponse
+	(*ListShardsResponse)(nil),      // 92: cairn.cluster.v1.ListShardsResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	6,  // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
@@ -5129,80 +5231,91 @@ var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	81, // 39: cairn.cluster.v1.AnnounceResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
 	61, // 40: cairn.cluster.v1.StatusResponse.nodes:type_name -> cairn.cluster.v1.NodeEntry
 	63, // 41: cairn.cluster.v1.StatusResponse.ranges:type_name -> cairn.cluster.v1.RangeEntry
-	74, // 42: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
-	62, // 43: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
-	81, // 44: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	65, // 45: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
-	64, // 46: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
-	84, // 47: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
-	74, // 48: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
-	69, // 49: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
-	68, // 50: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
-	62, // 51: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
-	81, // 52: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 53: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
-	64, // 54: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
-	81, // 55: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
-	72, // 56: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
-	3,  // 57: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
-	81, // 58: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
-	49, // 59: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
-	51, // 60: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
-	53, // 61: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
-	55, // 62: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
-	57, // 63: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
-	59, // 64: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
-	66, // 65: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
-	34, // 66: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
-	38, // 67: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
-	40, // 68: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
-	42, // 69: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
-	45, // 70: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
-	28, // 71: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
-	46, // 72: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
-	35, // 73: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
-	4,  // 74: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
-	7,  // 75: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
-	9,  // 76: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
-	11, // 77: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
-	13, // 78: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
-	15, // 79: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
-	17, // 80: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
-	19, // 81: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
-	21, // 82: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
-	24, // 83: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
-	26, // 84: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
-	50, // 85: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	52, // 86: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	54, // 87: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	56, // 88: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	58, // 89: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	60, // 90: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	67, // 91: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	37, // 92: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	39, // 93: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	41, // 94: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	43, // 95: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	48, // 96: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	29, // 97: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	47, // 98: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	36, // 99: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	5,  // 100: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	8,  // 101: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	10, // 102: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	12, // 103: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	14, // 104: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	16, // 105: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	18, // 106: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	20, // 107: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	22, // 108: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	25, // 109: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	27, // 110: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	85, // [85:111] is the sub-list for method output_type
-	59, // [59:85] is the sub-list for method input_type
-	59, // [59:59] is the sub-list for extension type_name
-	59, // [59:59] is the sub-list for extension extendee
-	0,  // [0:59] is the sub-list for field type_name
+	84, // 42: cairn.cluster.v1.StatusResponse.shard_groups:type_name -> cairn.cluster.v1.ShardGroupStatus
+	74, // 43: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
+	62, // 44: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
+	81, // 45: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	65, // 46: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
+	64, // 47: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
+	85, // 48: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
+	86, // 49: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
+	87, // 50: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
+	74, // 51: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
+	69, // 52: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
+	68, // 53: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
+	62, // 54: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
+	88, // 55: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
+	89, // 56: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
+	90, // 57: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
+	91, // 58: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
+	81, // 59: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	70, // 60: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
+	64, // 61: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
+	81, // 62: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
+	72, // 63: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
+	3,  // 64: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
+	81, // 65: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
+	49, // 66: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
+	51, // 67: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
+	53, // 68: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
+	55, // 69: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
+	57, // 70: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
+	59, // 71: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
+	66, // 72: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
+	34, // 73: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
+	38, // 74: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
+	40, // 75: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
+	42, // 76: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
+	45, // 77: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
+	28, // 78: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
+	46, // 79: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
+	35, // 80: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
+	4,  // 81: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
+	7,  // 82: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
+	9,  // 83: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
+	11, // 84: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
+	13, // 85: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
+	15, // 86: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
+	17, // 87: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
+	19, // 88: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
+	21, // 89: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
+	24, // 90: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
+	26, // 91: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
+	86, // 92: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
+	87, // 93: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
+	50, // 94: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	52, // 95: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	54, // 96: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	56, // 97: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	58, // 98: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	60, // 99: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	67, // 100: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	37, // 101: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	39, // 102: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	41, // 103: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	43, // 104: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	48, // 105: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	29, // 106: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	47, // 107: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	36, // 108: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	5,  // 109: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	8,  // 110: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	10, // 111: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	12, // 112: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	14, // 113: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	16, // 114: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	18, // 115: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	20, // 116: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	22, // 117: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	25, // 118: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	27, // 119: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	92, // 120: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	91, // 121: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	94, // [94:122] is the sub-list for method output_type
+	66, // [66:94] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_cluster_proto_init() }
@@ -5210,6 +5323,7 @@ func file_api_clusterpb_cluster_proto_init() {
 	if File_api_clusterpb_cluster_proto != nil {
 		return
 	}
+	file_api_clusterpb_shard_proto_init()
 	file_api_clusterpb_cluster_proto_msgTypes[25].OneofWrappers = []any{
 		(*CheckResponse_Progress)(nil),
 		(*CheckResponse_Finding)(nil),

@@ -47,6 +47,8 @@ const (
 	Cluster_SafeToStop_FullMethodName      = "/cairn.cluster.v1.Cluster/SafeToStop"
 	Cluster_ExplainRange_FullMethodName    = "/cairn.cluster.v1.Cluster/ExplainRange"
 	Cluster_TransferRange_FullMethodName   = "/cairn.cluster.v1.Cluster/TransferRange"
+	Cluster_ListShards_FullMethodName      = "/cairn.cluster.v1.Cluster/ListShards"
+	Cluster_ListEvents_FullMethodName      = "/cairn.cluster.v1.Cluster/ListEvents"
 )
 
 // ClusterClient is the client API for Cluster service.
@@ -102,6 +104,10 @@ type ClusterClient interface {
 	ExplainRange(ctx context.Context, in *ExplainRangeRequest, opts ...grpc.CallOption) (*ExplainRangeResponse, error)
 	// TransferRange transfers the leadership of a range.
 	TransferRange(ctx context.Context, in *TransferRangeRequest, opts ...grpc.CallOption) (*TransferRangeResponse, error)
+	// ListShards returns the state of a shard group and of some of its shards, collected from all nodes that this node can reach.
+	ListShards(ctx context.Context, in *ListShardsRequest, opts ...grpc.CallOption) (*ListShardsResponse, error)
+	// ListEvents returns the events of all nodes that this node can reach.
+	ListEvents(ctx context.Context, in *ListEventsRequest, opts ...grpc.CallOption) (*ListEventsResponse, error)
 }
 
 type clusterClient struct {
@@ -390,6 +396,26 @@ func (c *clusterClient) TransferRange(ctx context.Context, in *TransferRangeRequ
 	return out, nil
 }
 
+func (c *clusterClient) ListShards(ctx context.Context, in *ListShardsRequest, opts ...grpc.CallOption) (*ListShardsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListShardsResponse)
+	err := c.cc.Invoke(ctx, Cluster_ListShards_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) ListEvents(ctx context.Context, in *ListEventsRequest, opts ...grpc.CallOption) (*ListEventsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListEventsResponse)
+	err := c.cc.Invoke(ctx, Cluster_ListEvents_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ClusterServer is the server API for Cluster service.
 // All implementations must embed UnimplementedClusterServer
 // for forward compatibility.
@@ -443,6 +469,10 @@ type ClusterServer interface {
 	ExplainRange(context.Context, *ExplainRangeRequest) (*ExplainRangeResponse, error)
 	// TransferRange transfers the leadership of a range.
 	TransferRange(context.Context, *TransferRangeRequest) (*TransferRangeResponse, error)
+	// ListShards returns the state of a shard group and of some of its shards, collected from all nodes that this node can reach.
+	ListShards(context.Context, *ListShardsRequest) (*ListShardsResponse, error)
+	// ListEvents returns the events of all nodes that this node can reach.
+	ListEvents(context.Context, *ListEventsRequest) (*ListEventsResponse, error)
 	mustEmbedUnimplementedClusterServer()
 }
 
@@ -530,6 +560,12 @@ func (UnimplementedClusterServer) ExplainRange(context.Context, *ExplainRangeReq
 }
 func (UnimplementedClusterServer) TransferRange(context.Context, *TransferRangeRequest) (*TransferRangeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method TransferRange not implemented")
+}
+func (UnimplementedClusterServer) ListShards(context.Context, *ListShardsRequest) (*ListShardsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListShards not implemented")
+}
+func (UnimplementedClusterServer) ListEvents(context.Context, *ListEventsRequest) (*ListEventsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListEvents not implemented")
 }
 func (UnimplementedClusterServer) mustEmbedUnimplementedClusterServer() {}
 func (UnimplementedClusterServer) testEmbeddedByValue()                 {}
@@ -1006,6 +1042,42 @@ func _Cluster_TransferRange_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_ListShards_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListShardsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).ListShards(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_ListShards_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).ListShards(ctx, req.(*ListShardsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_ListEvents_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListEventsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).ListEvents(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_ListEvents_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).ListEvents(ctx, req.(*ListEventsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Cluster_ServiceDesc is the grpc.ServiceDesc for Cluster service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1108,6 +1180,14 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "TransferRange",
 			Handler:    _Cluster_TransferRange_Handler,
+		},
+		{
+			MethodName: "ListShards",
+			Handler:    _Cluster_ListShards_Handler,
+		},
+		{
+			MethodName: "ListEvents",
+			Handler:    _Cluster_ListEvents_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

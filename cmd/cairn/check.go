@@ -193,6 +193,7 @@ func (p printer) location(id uint64, keyspace string, node uint64) string {
 		if keyspace != "" {
 			s += " of " + keyspace
 		}
+		s = p.nodes.withShardNames(s)
 	}
 	switch {
 	case node != 0 && s == "":

@@ -9,13 +9,15 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
 	"syscall"
 	"time"
 
-	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -24,142 +26,150 @@ import (
 const (
 	demoGroup   = "demo"
 	demoShards  = 24
-	demoRestart = 10 * time.Second // pause before a process that was killed starts again
+	demoRestart = 10 * time.Second      // pause before a killed process restarts
+	demoPoll    = 20 * time.Millisecond // resolution of the reported failover time
+	demoLogTail = 2000                  // bytes of a failed process's log that are shown
 )
 
-// demoProcesses is a database of several processes, each with a Cairn node in it.
-type demoProcesses struct {
-	program, dir     string
-	names, endpoints []string
-	addresses        []string // of the Cairn nodes
+// demoDatabase is a database of several processes, each with an embedded Cairn node.
+type demoDatabase struct {
+	program, dir string
+	addresses    []string // of the Cairn nodes
 
-	mu   sync.Mutex
-	pids map[string]int // of the running processes
-	wg   sync.WaitGroup
+	mu        sync.Mutex // guards their PIDs, and demoFile
+	processes []demoProcess
 }
 
-// pidFile is where cairn demo kill finds the processes of the demo.
-func pidFile() string { return filepath.Join(os.TempDir(), "cairn-demo.json") }
-
-// runDatabaseDemo runs the given database program, as examples/shardkv, until ctx ends.
+// runDatabaseDemo runs a database program with the flags of shardkv until ctx ends, or until one of its processes fails.
 func runDatabaseDemo(ctx context.Context, out io.Writer, program string, count int) (err error) {
-	dir, err := os.MkdirTemp("", "cairn-demo-")
+	d, err := newDemoDatabase(program, count)
 	if err != nil {
-		return fmt.Errorf("demo: create directory for the data: %w", err)
+		return fmt.Errorf("demo: %w", err)
 	}
+	running, fail := context.WithCancelCause(ctx)
+	var wg sync.WaitGroup
+	for i := range d.processes {
+		wg.Go(func() { fail(d.keepRunning(running, &d.processes[i])) })
+	}
+	if err = d.createShards(running); err == nil {
+		err = d.printUsage(out)
+	}
+	if err != nil {
+		fail(err)
+	}
+	wg.Wait()
+	if err = fmt.Errorf("demo: %w", context.Cause(running)); ctx.Err() != nil {
+		_, err = fmt.Fprintln(out, "\nstopped the processes, and deleted their data")
+	}
+	fail(nil)
+	if len(runningDemo()) == 0 { // otherwise the file belongs to a later demo
+		err = errors.Join(err, os.RemoveAll(demoFile()))
+	}
+	return errors.Join(err, os.RemoveAll(d.dir))
+}
+
+func newDemoDatabase(program string, count int) (*demoDatabase, error) {
 	listeners, err := demoListeners(count)
 	if err != nil {
-		return fmt.Errorf("demo: listen: %w", err)
+		return nil, err
 	}
-	d := &demoProcesses{program: program, dir: dir, pids: map[string]int{}}
-	for i, l := range listeners {
-		d.names = append(d.names, "demo"+strconv.Itoa(i+1))
-		d.addresses = append(d.addresses, l.Addr().String())
-		if err := l.Close(); err != nil { // the process opens it again
-			return err
-		}
+	d := &demoDatabase{program: program}
+	endpoints, err := freeAddresses(count)
+	for _, l := range listeners {
+		d.addresses, err = append(d.addresses, l.Addr().String()), errors.Join(err, l.Close()) // the process listens there
 	}
-	if d.endpoints, err = freeAddresses(count); err != nil {
-		return fmt.Errorf("demo: find free ports: %w", err)
+	if err != nil {
+		return nil, err
 	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer func() {
-		cancel()
-		d.wg.Wait()
-		err = errors.Join(err, os.RemoveAll(dir), os.Remove(pidFile()))
-	}()
-	for i := range d.names {
-		d.wg.Go(func() { d.keepRunning(ctx, i) })
+	d.dir, err = os.MkdirTemp("", "cairn-demo-")
+	for i, address := range d.addresses {
+		name := "demo" + strconv.Itoa(i+1)
+		d.processes = append(d.processes, demoProcess{Name: name, Dir: filepath.Join(d.dir, name), Address: address, Endpoint: endpoints[i]})
 	}
-	if err := d.createShards(ctx); err != nil {
-		if ctx.Err() != nil {
-			return nil // interrupted during startup
-		}
-		return fmt.Errorf("demo: %w; the log of each process is in %s, until now", err, dir)
-	}
-	if err := d.printUsage(out); err != nil {
-		return err
-	}
-	<-ctx.Done()
-	_, err = fmt.Fprintln(out, "\nstopping the processes, and deleting their data")
-	return err
+	return d, err
 }
 
-// keepRunning starts a process, again whenever it has ended, until ctx ends.
-func (d *demoProcesses) keepRunning(ctx context.Context, i int) {
-	for ctx.Err() == nil {
-		if err := d.run(ctx, i); err != nil && ctx.Err() == nil {
-			fmt.Fprintf(os.Stderr, "%s ended (%v); it starts again in %s\n", d.names[i], err, demoRestart)
+// keepRunning restarts a process whenever a signal has ended it. It returns when the process fails, or ctx ends.
+func (d *demoDatabase) keepRunning(ctx context.Context, p *demoProcess) error {
+	for {
+		var exit *exec.ExitError
+		if err := d.run(ctx, p); err != nil && (!errors.As(err, &exit) || exit.Exited()) {
+			log, _ := os.ReadFile(p.Dir + ".log") // the error is useful without it
+			return fmt.Errorf("%s failed: %w\n%s", p.Name, err, log[max(0, len(log)-demoLogTail):])
 		}
 		select {
 		case <-time.After(demoRestart):
 		case <-ctx.Done():
+			return ctx.Err()
 		}
 	}
 }
 
-func (d *demoProcesses) run(ctx context.Context, i int) error {
-	name := d.names[i]
-	log, err := os.OpenFile(filepath.Join(d.dir, name+".log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
+func (d *demoDatabase) run(ctx context.Context, p *demoProcess) error {
+	log, err := os.OpenFile(p.Dir+".log", os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
 		return err
 	}
 	defer log.Close()
-	c := exec.CommandContext(ctx, d.program, "serve", "--name", name, "--dir", filepath.Join(d.dir, name), "--group", demoGroup,
-		"--listen", d.endpoints[i], "--cairn", d.addresses[i], "--join", strings.Join(d.addresses, ","))
+	c := exec.CommandContext(ctx, d.program, "serve", "--name", p.Name, "--dir", p.Dir, "--group", demoGroup,
+		"--listen", p.Endpoint, "--cairn", p.Address, "--join", strings.Join(d.addresses, ","))
 	c.Stdout, c.Stderr = log, log
-	c.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL} // Ctrl-C reaches only this process, which then stops the others
-	c.Cancel = func() error { return c.Process.Signal(syscall.SIGTERM) }
-	c.WaitDelay = 30 * time.Second
+	c.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL} // Ctrl-C reaches only this process, which then kills the others
 	if err := c.Start(); err != nil {
 		return err
 	}
-	if err := d.setPID(name, c.Process.Pid); err != nil {
+	if err := d.setPID(p, c.Process.Pid); err != nil {
 		return err
 	}
-	err = c.Wait()
-	return errors.Join(err, d.setPID(name, 0))
+	return c.Wait()
 }
 
-// setPID records the process of a node for cairn demo kill; 0: it has ended.
-func (d *demoProcesses) setPID(name string, pid int) error {
+// setPID records a process for cairn demo kill.
+func (d *demoDatabase) setPID(p *demoProcess, pid int) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.pids[name] = pid; pid == 0 {
-		delete(d.pids, name)
-	}
-	raw, err := json.Marshal(d.pids)
+	p.PID = pid
+	raw, err := json.Marshal(d.processes)
 	if err != nil {
 		return err
 	}
-	return os.WriteFile(pidFile(), raw, 0o600)
+	next := filepath.Join(d.dir, "processes")
+	if err := os.WriteFile(next, raw, 0o600); err != nil {
+		return err
+	}
+	return os.Rename(next, demoFile())
 }
 
-// createShards creates the group, as soon as a node answers.
-func (d *demoProcesses) createShards(ctx context.Context) error {
+// createShards creates the group once the nodes have joined, and waits until all shards have a leader.
+func (d *demoDatabase) createShards(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	host := &hostFlag{address: d.addresses[0]}
-	conn, err := host.dial()
-	if err != nil {
-		return err
+	copies := uint32(3)
+	if len(d.addresses) < 3 {
+		copies = 1
 	}
-	defer func() { _ = conn.Close() }()
-	for {
-		req := &clusterpb.CreateKeyspaceRequest{Name: demoGroup, ShardGroup: &metapb.ShardGroup{Shards: demoShards}}
-		_, err := clusterpb.NewClusterClient(conn).CreateKeyspace(ctx, req)
-		if err == nil {
-			return nil
-		}
-		select {
-		case <-time.After(200 * time.Millisecond): // the nodes have not created their cluster yet
-		case <-ctx.Done():
+	req := &clusterpb.CreateKeyspaceRequest{
+		Name: demoGroup, ShardGroup: &metapb.ShardGroup{Shards: demoShards}, Placement: &metapb.PlacementPolicy{Replicas: copies},
+	}
+	if err := retryDemo(ctx, d.addresses[0], func(cl clusterpb.ClusterClient) error {
+		if _, err := cl.CreateKeyspace(ctx, req); err != nil && status.Code(err) != codes.AlreadyExists {
 			return err
 		}
+		resp, err := cl.Status(ctx, &clusterpb.StatusRequest{Ranges: true})
+		for _, r := range resp.GetRanges() { // Cairn's own ranges start on one node, and must survive a kill too
+			voters := slices.DeleteFunc(r.Replicas, func(p *clusterpb.ReplicaEntry) bool { return p.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER })
+			if len(voters) < int(copies) {
+				return fmt.Errorf("%s is not replicated yet", rangeName(r.Descriptor_))
+			}
+		}
+		return err
+	}); err != nil {
+		return err
 	}
+	return awaitDemoGroup(ctx, d.addresses[0], func(g groupStatusView) bool { return g.Leaderless == 0 })
 }
 
-func (d *demoProcesses) printUsage(w io.Writer) error {
+func (d *demoDatabase) printUsage(w io.Writer) error {
 	cairn, etcdctl := commandPaths(os.Args[0])
 	host, at := "", ""
 	if d.addresses[0] != defaultAddress {
@@ -169,64 +179,17 @@ func (d *demoProcesses) printUsage(w io.Writer) error {
   %[3]s
 Press Ctrl-C to stop it and delete its data.
 
-See who leads, and write all the time in a second terminal:
+In a second terminal, list the leaders and start a write load:
   %[4]s shard ls %[5]s%[6]s
   %[7]s load%[8]s
 
-Kill the process that leads most shards, and watch the others take over. It starts again after %[9]s:
-  %[4]s demo kill --busiest%[6]s
+Kill the process that leads the most shards, and watch the others take over. It restarts after %[9]s:
+  %[4]s demo kill --busiest
 
 Cairn also serves etcd's API:
   export ETCDCTL_ENDPOINTS=%[10]s
   %[11]s put greeting hello
   %[11]s member list -w table
-`, len(d.names), demoShards, strings.Join(d.addresses, "\n  "), cairn, demoGroup, host, d.program, at, demoRestart, strings.Join(d.addresses, ","), etcdctl)
+`, len(d.addresses), demoShards, strings.Join(d.addresses, "\n  "), cairn, demoGroup, host, d.program, at, demoRestart, strings.Join(d.addresses, ","), etcdctl)
 	return err
-}
-
-func newDemoKill(e env) *cobra.Command {
-	c := &cobra.Command{
-		Use:   "kill [NAME]",
-		Short: "Kill a process of the demo's database",
-		Long:  `Kill a process of the database that cairn demo --database runs, as kill -9 does. The demo starts it again after some seconds.`,
-		Example: `  cairn demo kill --busiest
-  cairn demo kill demo2`,
-		Args: cobra.MaximumNArgs(1),
-	}
-	busiest := c.Flags().Bool("busiest", false, "kill the process that leads most shards")
-	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		if *busiest == (len(args) == 1) {
-			return &usageError{[]error{errors.New("give either a name or --busiest")}}
-		}
-		raw, err := os.ReadFile(pidFile())
-		if err != nil {
-			return errors.New("no demo with a database is running on this machine: start one with make demo")
-		}
-		pids := map[string]int{}
-		if err := json.Unmarshal(raw, &pids); err != nil {
-			return fmt.Errorf("%s: %w", pidFile(), err)
-		}
-		resp, err := cl.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: demoGroup})
-		if err != nil {
-			return err
-		}
-		leads, name := map[string]int{}, ""
-		for _, r := range resp.Ranges {
-			n := out.nodes.name(r.Descriptor_.GetShardLeader().GetNodeId())
-			if leads[n]++; pids[n] != 0 && leads[n] > leads[name] {
-				name = n
-			}
-		}
-		if len(args) == 1 {
-			name = args[0]
-		}
-		if pids[name] == 0 {
-			return fmt.Errorf("no process %q is running: see cairn node ls", name)
-		}
-		if err := syscall.Kill(pids[name], syscall.SIGKILL); err != nil {
-			return fmt.Errorf("kill %s (process %d): %w", name, pids[name], err)
-		}
-		return out.value(map[string]any{"killed": name, "pid": pids[name], "led": leads[name]}, "killed %s (process %d), which led %d of %d shards\n", name, pids[name], leads[name], len(resp.Ranges))
-	})
-	return c
 }

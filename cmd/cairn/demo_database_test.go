@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// TestDatabaseDemo follows the README: it starts the sample database, kills the process that leads most shards, and writes again.
+// TestDatabaseDemo follows the README: it starts the sample database, kills the first process, and writes again.
 func TestDatabaseDemo(t *testing.T) {
 	t.Setenv("TMPDIR", t.TempDir())
 	program := filepath.Join(t.TempDir(), "shardkv")
@@ -36,22 +36,9 @@ func TestDatabaseDemo(t *testing.T) {
 		return strings.TrimSpace(string(out))
 	}
 	shardkv("put", "greeting", "hello")
-	host := []string{"--host", addresses[0]}
-	for { // a shard that is led by one copy only cannot survive
-		stdout, stderr, code := cairn(t, nil, append([]string{"status", "--ranges"}, host...)...)
-		if code != exitOK {
-			t.Fatalf("status: exit code %d, %s", code, stderr)
-		}
-		if strings.Count(stdout, "demo3:") > demoShards {
-			break
-		}
-		if ctx.Err() != nil {
-			t.Fatalf("the shards have not got all copies:\n%s", stdout)
-		}
-	}
-	stdout, stderr, code := cairn(t, nil, append([]string{"demo", "kill", "--busiest"}, host...)...)
-	if code != exitOK || !strings.Contains(stdout, "killed demo") {
-		t.Fatalf("demo kill: exit code %d, %q, %q", code, stdout, stderr)
+	stdout, stderr, code := cairn(t, nil, "demo", "kill", "demo1")
+	if code != exitOK || !strings.Contains(stdout, "all shards have a leader again") || !strings.Contains(stdout, "--host "+addresses[1]) {
+		t.Fatalf("demo kill demo1: exit code %d, %q, %q", code, stdout, stderr)
 	}
 	for i := range 20 { // keys of many shards
 		key := strings.Repeat("k", i+1)
@@ -63,8 +50,26 @@ func TestDatabaseDemo(t *testing.T) {
 	if got := shardkv("get", "greeting"); got != "hello" {
 		t.Errorf("get greeting: got %q, want hello", got)
 	}
+	if stdout, stderr, code := cairn(t, nil, "demo", "kill", "--busiest"); code != exitOK || !strings.Contains(stdout, "killed demo") {
+		t.Errorf("demo kill --busiest: exit code %d, %q, %q", code, stdout, stderr)
+	}
 	stop()
 	if code := <-exit; code != exitOK {
 		t.Errorf("demo: got exit code %d, want 0", code)
+	}
+}
+
+func TestDemoIgnoresReusedProcessID(t *testing.T) {
+	t.Setenv("TMPDIR", t.TempDir())
+	d := &demoDatabase{dir: t.TempDir(), processes: []demoProcess{{Name: "demo1", Dir: "gone"}}}
+	if err := d.setPID(&d.processes[0], os.Getpid()); err != nil || len(runningDemo()) != 0 {
+		t.Errorf("got processes %v, error %v; want none", runningDemo(), err)
+	}
+}
+
+func TestDemoReportsFailedDatabase(t *testing.T) {
+	t.Setenv("TMPDIR", t.TempDir())
+	if _, stderr, code := cairn(t, nil, "demo", "--database", "false"); code != exitFailed || !strings.Contains(stderr, "failed: exit status 1") {
+		t.Errorf("got exit code %d, %q; want the failure of a process", code, stderr)
 	}
 }

@@ -91,6 +91,9 @@ Nodes that are down delete their replicas when they return.`,
 	completeArgs(c, e, listKeyspaces)
 	completeFlag(c, "yes-delete-all-of", completer(e, listKeyspaces))
 	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		if _, err := findShardGroup(ctx, cl, args[0]); err == nil {
+			return fmt.Errorf("%s is a shard group, whose data is in your database: use cairn shard-group drop %[1]s", args[0])
+		}
 		if *confirmed != args[0] {
 			return &usageError{[]error{fmt.Errorf("this permanently deletes all data of keyspace %s: confirm with --yes-delete-all-of %[1]s", args[0])}}
 		}

@@ -19,6 +19,7 @@ import (
 // nodeDirectory translates between node ids, which the cluster uses, and node names, which people use. It fetches the names on first use.
 type nodeDirectory struct {
 	records func() ([]*metapb.NodeRecord, error)
+	groups  func() []*metapb.KeyspaceRecord // to name shards; may be nil
 }
 
 // directoryTimeout limits the request for the names, which any node answers from memory.
@@ -30,11 +31,16 @@ func fetchDirectory(ctx context.Context, cl clusterpb.ClusterClient) *nodeDirect
 		defer cancel()
 		resp, err := cl.ListNodes(ctx, &clusterpb.ListNodesRequest{Local: true})
 		return recordsOf(resp), err
+	}), sync.OnceValue(func() []*metapb.KeyspaceRecord {
+		ctx, cancel := context.WithTimeout(ctx, directoryTimeout)
+		defer cancel()
+		groups, _ := fetchShardGroups(ctx, cl) // without them, shards keep their range ids
+		return groups
 	})}
 }
 
 func directoryOf(records []*metapb.NodeRecord) *nodeDirectory {
-	return &nodeDirectory{func() ([]*metapb.NodeRecord, error) { return records, nil }}
+	return &nodeDirectory{records: func() ([]*metapb.NodeRecord, error) { return records, nil }}
 }
 
 // name returns the node's name, or its id if it has none or the names are not available.
@@ -60,15 +66,15 @@ func (n *nodeDirectory) list(ids []uint64) string {
 
 var nodeIDs = regexp.MustCompile(`\bn[1-9][0-9]*\b`)
 
-// withNames replaces node ids by names in a text from a node.
+// withNames replaces the ids of nodes and shards by names in a text from a node.
 func (n *nodeDirectory) withNames(text string) string {
-	return nodeIDs.ReplaceAllStringFunc(text, func(s string) string {
+	return n.withShardNames(nodeIDs.ReplaceAllStringFunc(text, func(s string) string {
 		id, err := strconv.ParseUint(s[1:], 10, 64)
 		if err != nil {
 			return s
 		}
 		return n.name(id)
-	})
+	}))
 }
 
 // parse returns the ID of the node with a name or ID.

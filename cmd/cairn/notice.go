@@ -13,7 +13,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/internal/base"
 )
 
 // If a node does not answer within noticeAfter, every command prints to stderr what it is waiting for: the ranges without a leader, and which of their
@@ -143,7 +142,11 @@ func leaderless(s *clusterpb.StatusResponse) string {
 		if ranges[problem] == nil {
 			order = append(order, problem)
 		}
-		ranges[problem] = append(ranges[problem], fmt.Sprintf("%s (%s)", base.RangeID(r.Descriptor_.GetRangeId()), r.Keyspace))
+		name := rangeName(r.Descriptor_)
+		if r.Descriptor_.GetShard() == nil {
+			name += " (" + r.Keyspace + ")"
+		}
+		ranges[problem] = append(ranges[problem], name)
 	}
 	var b strings.Builder
 	for _, problem := range order {

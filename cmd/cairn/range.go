@@ -16,7 +16,7 @@ import (
 // newRange returns the commands for ranges.
 func newRange(e env) *cobra.Command {
 	c := &cobra.Command{Use: "range", Short: "List, show, split, merge and move ranges"}
-	c.AddCommand(newRangeLs(e), newRangeShow(e), newRangeWhy(e), newRangeSplit(e), newRangeMerge(e), newRangeMove(e), newRangeTransfer(e))
+	c.AddCommand(newRangeLs(e), newRangeShow(e), newWhy(e, rangeSubject), newRangeSplit(e), newRangeMerge(e), newMove(e, rangeSubject), newTransfer(e, rangeSubject))
 	return c
 }
 
@@ -166,7 +166,7 @@ func (p printer) ranges(rs []*clusterpb.IndexedRange) error {
 		d := r.Descriptor_
 		v := indexedView{ID: d.GetRangeId(), Keyspace: r.Keyspace, Start: keyString(d.GetStart()), End: keyString(d.GetEnd()),
 			Generation: d.GetGeneration(), FrozenFor: d.GetFrozen().GetIntoRangeId(), Subsuming: d.GetAbsorbing(), Replicas: []replicaPlace{}}
-		name := fmt.Sprintf("r%d", v.ID)
+		name := rangeName(r.Descriptor_)
 		if base.RangeID(v.ID) == ^base.RangeID(0) {
 			v.ID, name = 0, "(new)"
 		}

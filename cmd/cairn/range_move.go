@@ -15,7 +15,37 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-func newRangeMove(e env) *cobra.Command {
+// subject is what move, transfer and why act on. The commands are written for ranges, and adapt turns them into those for shards.
+type subject bool
+
+const rangeSubject, shardSubject subject = false, true
+
+// adapt sets the help and the arguments of a command, and returns the function that resolves its range. A range command without arguments gets --range.
+func (s subject) adapt(c *cobra.Command, e env) func(context.Context, clusterpb.ClusterClient, []string) (uint64, error) {
+	resolve, flag := resolveRange, new(string)
+	switch {
+	case s == shardSubject:
+		words := strings.NewReplacer("--range r104", "orders/112", "r104", "orders/112", "range", "shard", "keyspace", "group", "replicas", "copies", "replica", "copy",
+			"n1", "db1", "n2", "db2", "n4", "db4")
+		c.Use, c.Short, c.Long, c.Example = c.Name()+" SHARD", words.Replace(c.Short), words.Replace(c.Long), words.Replace(c.Example)
+		c.Args, resolve = cobra.ExactArgs(1), resolveShard
+		completeArgs(c, e, listShards)
+	case c.Use == c.Name():
+		c.Flags().StringVar(flag, "range", "", "`ID` of the range, such as r104 (required)")
+		_ = c.MarkFlagRequired("range") // the flag was just defined
+		completeFlag(c, "range", completer(e, listRanges))
+	default:
+		completeArgs(c, e, listRanges)
+	}
+	return func(ctx context.Context, cl clusterpb.ClusterClient, args []string) (uint64, error) {
+		if len(args) > 0 {
+			return resolve(ctx, cl, args[0])
+		}
+		return resolve(ctx, cl, *flag)
+	}
+}
+
+func newMove(e env, s subject) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "move",
 		Short: "Move a range to other nodes",
@@ -29,14 +59,14 @@ With --wait, ` + waitCodes,
   cairn range move --range r104 --to n1,n2,n4 --leader n4 --wait`,
 		Args: cobra.NoArgs,
 	}
-	id, to, w := rangeFlag(c, e), c.Flags().StringSlice("to", nil, "target `NODES`, such as n1,n2,n4 (required)"), addWait(c)
+	resolve, to, w := s.adapt(c, e), c.Flags().StringSlice("to", nil, "target `NODES`, such as n1,n2,n4 (required)"), addWait(c)
 	leader := c.Flags().String("leader", "", "the target `NODE` that becomes the leader (default: any)")
 	requireNodes(c, e, "to")
 	completeFlag(c, "leader", completer(e, listNodes))
-	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		op := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_RELOCATE}
 		var rangeErr, nodesErr, leaderErr error
-		op.RangeId, rangeErr = resolveRange(ctx, cl, *id)
+		op.RangeId, rangeErr = resolve(ctx, cl, args)
 		op.Voters, nodesErr = out.nodes.parseAll(*to)
 		if *leader != "" {
 			op.Leader, leaderErr = out.nodes.parse(*leader)
@@ -49,7 +79,7 @@ With --wait, ` + waitCodes,
 	return c
 }
 
-func newRangeTransfer(e env) *cobra.Command {
+func newTransfer(e env, s subject) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "transfer",
 		Short: "Transfer the leadership of a range",
@@ -59,10 +89,10 @@ transfer it again later, to balance leaders or because of a leader preference (c
   cairn range transfer --range r104 --to n2 --dry-run`,
 		Args: cobra.NoArgs,
 	}
-	id, to, dry := rangeFlag(c, e), c.Flags().String("to", "", "`NODE` of the new leader (required)"), dryRunFlag(c)
+	resolve, to, dry := s.adapt(c, e), c.Flags().String("to", "", "`NODE` of the new leader (required)"), dryRunFlag(c)
 	requireNodes(c, e, "to")
-	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		r, rangeErr := resolveRange(ctx, cl, *id)
+	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		r, rangeErr := resolve(ctx, cl, args)
 		n, nodeErr := out.nodes.parse(*to)
 		if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
 			return err
@@ -77,14 +107,14 @@ transfer it again later, to balance leaders or because of a leader preference (c
 		}
 		view := map[string]any{"range": r, "from": resp.FromNode, "to": resp.ToNode, "dry_run": *dry}
 		if resp.FromNode == resp.ToNode {
-			return out.value(view, "%s already leads r%d\n", out.nodes.name(n), r)
+			return out.value(view, "%s already leads %s\n", out.nodes.name(n), out.location(r, "", 0))
 		}
-		return out.value(view, "%s the leadership of r%d from %s to %s\n", verb, r, out.nodes.name(resp.FromNode), out.nodes.name(n))
+		return out.value(view, "%s the leadership of %s from %s to %s\n", verb, out.location(r, "", 0), out.nodes.name(resp.FromNode), out.nodes.name(n))
 	})
 	return c
 }
 
-func newRangeWhy(e env) *cobra.Command {
+func newWhy(e env, s subject) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "why ID",
 		Short: "Explain the placement of a range",
@@ -99,11 +129,11 @@ for a replica:
   cairn range why r104 -o json | jq '.candidates[] | select(.allowed)'`,
 		Args: cobra.ExactArgs(1),
 	}
-	completeArgs(c, e, listRanges)
+	resolve := s.adapt(c, e)
 	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		id, err := parseOnlyArg(args, func(text string) (uint64, error) { return resolveRange(ctx, cl, text) })
+		id, err := resolve(ctx, cl, args)
 		if err != nil {
-			return err
+			return joinUsageErrors(err)
 		}
 		resp, err := cl.ExplainRange(ctx, &clusterpb.ExplainRangeRequest{RangeId: id})
 		if err != nil {
@@ -112,14 +142,6 @@ for a replica:
 		return out.explanation(id, resp)
 	})
 	return c
-}
-
-// rangeFlag adds the required flag --range.
-func rangeFlag(c *cobra.Command, e env) *string {
-	id := c.Flags().String("range", "", "`ID` of the range, such as r104, or a shard such as orders/112 (required)")
-	_ = c.MarkFlagRequired("range") // the flag was just defined
-	completeFlag(c, "range", completer(e, listRanges))
-	return id
 }
 
 // requireNodes marks a flag for nodes as required, and sets its completion.
@@ -168,7 +190,11 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse) er
 	if v.Goal != "" {
 		decision += " (" + v.Goal + ")"
 	}
-	head := [][]string{{"range", fmt.Sprintf("r%d, generation %d, on %s", id, v.Generation, p.nodes.list(replicaNodes(x.GetRange())))},
+	noun := "range"
+	if x.GetRange().GetShard() != nil {
+		noun = "shard"
+	}
+	head := [][]string{{noun, fmt.Sprintf("%s, generation %d, on %s", p.location(id, "", 0), v.Generation, p.nodes.list(replicaNodes(x.GetRange())))},
 		{"scheduler", p.nodes.name(v.Scheduler)}, {"decision", decision}, {"reason", orDash(p.nodes.withNames(v.Reason))},
 		{"in progress", cmp.Or(p.nodes.withNames(v.InProgress), "none")}}
 	if err := p.rows(nil, head); err != nil {

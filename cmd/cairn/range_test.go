@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
@@ -82,22 +83,26 @@ func TestRangeGolden(t *testing.T) {
 }
 
 func TestShardGolden(t *testing.T) {
-	group := &metapb.KeyspaceRecord{Name: "orders", State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE, ShardGroup: &metapb.ShardGroup{Shards: 3, Acks: metapb.ShardAcks_SHARD_ACKS_MAJORITY}}
+	group := &metapb.KeyspaceRecord{Name: "orders", State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE, First: &metapb.RangeDescriptor{RangeId: 100},
+ShardGroup: &metapb.ShardGroup{Shards: 3, Acks: metapb.ShardAcks_SHARD_ACKS_MAJORITY}}
 	f := &shardNode{rangeNode: rangeNode{ranges: indexed(t,
 		"r100 ks100m [-∞, a) gen 5: 1@n1 2@n2 3@n3 next 4",
 		"r101 ks100m [a, b) gen 5: 1@n1 2@n2 3@n3 next 4",
 		"r102 ks100m [b, +∞) gen 5: 1@n1 2@n2 3@n3 next 4",
 	)}, group: group}
 	for i, r := range f.ranges {
-		r.Keyspace = "orders"
+		r.Keyspace, r.Descriptor_.Shard = "orders", &metapb.ShardSettings{Group: "orders"}
 		r.Descriptor_.Start = []byte{0, 0, 0, byte(i)}
 	}
 	f.ranges[0].Descriptor_.ShardLeader = &metapb.ShardLeader{Epoch: 7, ReplicaId: 2, NodeId: 2, Endpoint: "10.0.0.2:7500"}
 	f.ranges[1].Descriptor_.ShardLeader = &metapb.ShardLeader{Epoch: 8, ReplicaId: 3, NodeId: 3, Endpoint: "10.0.0.3:7500", Closed: true}
+	f.ranges[2].Descriptor_.ShardLeader = &metapb.ShardLeader{Epoch: 9, ReplicaId: 1, NodeId: 1} // its node is dead
 	address := serve(t, f)
 	for _, c := range []struct{ args, file string }{
 		{"shard ls orders", "shards.txt"},
 		{"shard ls orders -o json", "shards.json"},
+		{"shard show orders/0", "shard-show.txt"},
+		{"events --group orders -o json", "events.json"},
 		{"shard-group ls", "shard-groups.txt"},
 		{"shard-group create orders --shards 3 --acks async --constraint +region=eu:2", "shard-groups.txt"},
 		{"range show orders/2", "shard-range.txt"},
@@ -116,6 +121,8 @@ func TestShardGolden(t *testing.T) {
 		code       int
 	}{
 		{"range why orders/9", "no shard orders/9", exitFailed},
+		{"events --kind boom", "valid: leader-changed, possible-loss", exitUsage},
+		{"shard why r100", "want GROUP/NUMBER", exitUsage},
 		{"range why orders/x", "want GROUP/NUMBER", exitUsage},
 		{"shard-group create orders --shards 3 --acks some", "valid: majority, async", exitUsage},
 		{"shard-group drop orders", "--yes-delete-all-of orders", exitUsage},
@@ -140,4 +147,36 @@ func (f *shardNode) ListKeyspaces(context.Context, *clusterpb.ListKeyspacesReque
 func (f *shardNode) CreateKeyspace(_ context.Context, req *clusterpb.CreateKeyspaceRequest) (*clusterpb.CreateKeyspaceResponse, error) {
 	f.request = req
 	return &clusterpb.CreateKeyspaceResponse{Keyspace: f.group}, nil
+}
+
+// ListShards returns one shard per call. Node 1 does not answer.
+func (f *shardNode) ListShards(_ context.Context, req *clusterpb.ListShardsRequest) (*clusterpb.ListShardsResponse, error) {
+	return &clusterpb.ListShardsResponse{Group: &clusterpb.ShardGroupStatus{Record: f.group}, Shards: []*clusterpb.ShardStatus{{
+		Shard: req.First, Descriptor_: f.ranges[req.First].Descriptor_, Copies: []*clusterpb.CopyStatus{
+			{NodeId: 2, Serves: req.First == 0, Whole: true, Position: &metapb.ShardPosition{Epoch: 7, Offset: 120}, Bytes: 5 << 20, Rate: 12,
+				Followers: []*clusterpb.FollowerStatus{{ReplicaId: 3, BytesLeft: 2 << 20}}},
+			{NodeId: 3, Whole: true, Position: &metapb.ShardPosition{Epoch: 6, Offset: 80}, Bytes: 3 << 20, Waiting: "disk full"},
+		},
+	}}}, nil
+}
+
+func (f *shardNode) ListEvents(_ context.Context, req *clusterpb.ListEventsRequest) (*clusterpb.ListEventsResponse, error) {
+	resp := &clusterpb.ListEventsResponse{Events: []*eventpb.Event{
+		{NodeId: 2, UnixMicros: 18e14, Kind: eventpb.Kind_KIND_LEADER_CHANGED, Group: req.Filter.Group, Shard: new(uint32), Epoch: 7, PeerNodeId: 1, Message: "failover"},
+	}}
+	if req.Filter.Shard != nil {
+		resp.Unreachable = []uint64{1}
+	}
+	return resp, nil
+}
+
+func TestShardsAreNamedInTexts(t *testing.T) {
+	names := directoryOf([]*metapb.NodeRecord{{NodeId: 2, Name: "db2"}})
+	names.groups = func() []*metapb.KeyspaceRecord {
+		return []*metapb.KeyspaceRecord{{Name: "orders", First: &metapb.RangeDescriptor{RangeId: 101}, ShardGroup: &metapb.ShardGroup{Shards: 3}}}
+	}
+	got := names.withNames("r100, r101 of orders and r104 of users on n2: see cairn range why r103")
+	if want := "r100, orders/0 and r104 of users on db2: see cairn shard why orders/2"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
 }

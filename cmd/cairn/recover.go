@@ -210,7 +210,10 @@ func (p printer) plan(plan *recoverypb.Plan) error {
 		if s.Source == nil {
 			write = "ALL DATA LOST: the range restarts empty"
 		}
-		rows = append(rows, []string{fmt.Sprintf("r%d", v.Range), v.Keyspace, orDash(v.Start), orDash(v.End), p.nodes.name(v.Node),
+		if d.Shard != nil {
+			v.Start, v.End = "", ""
+		}
+		rows = append(rows, []string{rangeName(d), v.Keyspace, orDash(v.Start), orDash(v.End), p.nodes.name(v.Node),
 			fmt.Sprint(v.Survivors), fmt.Sprint(v.Index), write})
 	}
 	if len(views) == 0 && !p.json {

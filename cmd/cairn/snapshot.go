@@ -35,7 +35,7 @@ func newSnapshotSave(e env) *cobra.Command {
 		Use:   "save FILE",
 		Short: "Save a snapshot of all client data",
 		Long: `Save a snapshot of all client data. The cluster continues to serve clients. FILE appears when the snapshot is complete, verified and synced to
-disk. etcdctl snapshot save writes the same format.
+disk. etcdctl snapshot save writes the same format. A snapshot does not contain shard groups: back up your database with its own tools.
 
 If ranges have no quorum, you can still save the replicas of one node: with --local those of the node at --host, or with --store those of a
 stopped node. Such a snapshot may lack the newest writes. It records how current each replica was.`,

@@ -21,10 +21,11 @@ func newStatus(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "status",
 		Short: "Show the cluster's nodes and ranges",
-		Long: `Show the cluster's nodes, and with --ranges its ranges, as the node at --host sees them now. It queries all other nodes.
+		Long: `Show the cluster's nodes and shard groups, and with --ranges its ranges, as the node at --host sees them now. It queries all other nodes.
 
   STATE      state of the node in the cluster's records, as in cairn node ls
   REACHABLE  whether the node responded just now, and if not, why
+  DETACHED   nodes whose storage agent does not answer: see cairn shard-group show
 
   LEASE      time left on the leader's lease, and the nodes that support it
              unlimited: the leader is the only voter
@@ -39,7 +40,7 @@ func newStatus(e env) *cobra.Command {
 	}
 	ranges := c.Flags().Bool("ranges", false, "also show the ranges")
 	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		resp, err := cl.Status(ctx, &clusterpb.StatusRequest{Ranges: *ranges})
+		resp, err := cl.Status(ctx, &clusterpb.StatusRequest{Ranges: *ranges, ShardGroups: true})
 		if err != nil {
 			return err
 		}
@@ -65,6 +66,8 @@ func statusNames(resp *clusterpb.StatusResponse) *nodeDirectory {
 type statusView struct {
 	Nodes  []nodeView  `json:"nodes"`
 	Ranges []rangeView `json:"ranges"` // empty without --ranges
+
+	ShardGroups []groupStatusView `json:"shard_groups,omitempty"`
 }
 
 type nodeView struct {
@@ -79,6 +82,7 @@ type nodeView struct {
 }
 
 type rangeView struct {
+	name       string
 	ID         uint64        `json:"id"`
 	Keyspace   string        `json:"keyspace"`
 	Start      string        `json:"start"` // non-printable bytes are escaped as in Go: \x00
@@ -119,9 +123,12 @@ func toStatusView(s *clusterpb.StatusResponse) *statusView {
 			Locality: localityString(n.Node.Locality), State: enumString("NODE_STATE_", n.Node.State.String()), Reachable: n.Reachable, Problem: n.Error,
 			Version: n.Node.Version})
 	}
+	for _, g := range s.ShardGroups {
+		v.ShardGroups = append(v.ShardGroups, toGroupStatusView(g))
+	}
 	for _, r := range s.Ranges {
 		d := r.Descriptor_
-		rv := rangeView{ID: d.GetRangeId(), Keyspace: r.Keyspace, Start: keyString(d.GetStart()), End: keyString(d.GetEnd()),
+		rv := rangeView{name: rangeName(d), ID: d.GetRangeId(), Keyspace: r.Keyspace, Start: keyString(d.GetStart()), End: keyString(d.GetEnd()),
 			Generation: d.GetGeneration(), Replicas: []replicaView{},
 			Leader: leaderView{Node: r.LeaderNode, Address: address[r.LeaderNode], Term: r.Term},
 			Lease:  leaseView{LeftMicros: r.Lease.GetLeftMicros(), Supporters: append([]uint64{}, r.Lease.GetSupporters()...), Quiescent: r.Lease.GetResting()},
@@ -162,7 +169,7 @@ func (p printer) status(v *statusView, ranges bool) error {
 		}
 		rows = append(rows, []string{p.nodes.name(n.ID), fmt.Sprintf("n%d", n.ID), n.Address, orDash(n.Locality), n.State, orDash(n.Version), reachable})
 	}
-	if err := p.rows(nil, rows); err != nil || !ranges {
+	if err := p.rows(nil, append(rows, p.groupRows(v.ShardGroups)...)); err != nil || !ranges {
 		return err
 	}
 	if _, err := fmt.Fprintln(p.w); err != nil {
@@ -174,7 +181,10 @@ func (p printer) status(v *statusView, ranges bool) error {
 		if r.Leader.Node != 0 {
 			leader = p.nodes.name(r.Leader.Node)
 		}
-		rows = append(rows, []string{fmt.Sprintf("r%d", r.ID), r.Keyspace, orDash(r.Start), orDash(r.End), fmt.Sprint(r.Generation), leader,
+		if strings.Contains(r.name, "/") { // the keys of a shard only encode its number
+			r.Start, r.End = "", ""
+		}
+		rows = append(rows, []string{r.name, r.Keyspace, orDash(r.Start), orDash(r.End), fmt.Sprint(r.Generation), leader,
 			fmt.Sprint(r.Leader.Term), p.lease(r.Lease), qpsString(r), orDash(p.replicas(r.Replicas))})
 	}
 	return p.rows(nil, rows)

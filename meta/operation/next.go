@@ -22,6 +22,7 @@ type ClusterState struct {
 	Replicas *ReplicaCounts          // DECOMMISSION: from the stored descriptors
 	Leads    map[uint64]Leads        // DRAIN: by node of the operation
 	Bytes    map[uint64]uint64       // DECOMMISSION: by node. RELOCATE: of the range, by its id
+	Copied   uint64                  // of these bytes, those that incomplete copies of shards already have
 	Range    *metapb.RangeDescriptor // RELOCATE: from the range itself; nil if it is gone
 	Leader   uint64                  // of that range; 0 if unknown
 	// Why is the schedulers' reason for a lack of progress. Empty if they gave none.
@@ -182,9 +183,10 @@ func end(op *metapb.Operation, w *ClusterState, state metapb.OperationState, out
 
 // report returns the operation's progress, unless nothing has changed or it was written a moment ago.
 func report(op *metapb.Operation, w *ClusterState, pace *Pace, m measure) Change {
+	bytesLeft := m.bytes - min(m.bytes, w.Copied)
 	known := m.unknown == "" || m.settling
 	if known {
-		pace.Observe(w.Now, m.left, m.bytes)
+		pace.Observe(w.Now, m.left, bytesLeft)
 	}
 	waiting := ""
 	switch {
@@ -196,7 +198,7 @@ func report(op *metapb.Operation, w *ClusterState, pace *Pace, m measure) Change
 	next := changed(op, w.NowMicros, func(op *metapb.Operation) {
 		op.Waiting = waiting
 		if known {
-			op.Left, op.BytesLeft = m.left, m.bytes
+			op.Left, op.BytesLeft = m.left, bytesLeft
 			op.Total, op.BytesTotal = max(op.Total, m.left), max(op.BytesTotal, m.bytes)
 			op.EstimateMicros = pace.Estimate(w.Now)
 		}

@@ -155,9 +155,14 @@ func (c *cluster) checkRelocate(op *metapb.Operation) error {
 		}
 	}
 	for i := range c.ranges {
-		if r := &c.ranges[i]; r.RangeId == op.RangeId && r.lacksQuorum() {
+		r := &c.ranges[i]
+		if r.RangeId != op.RangeId {
+			continue
+		}
+		if r.lacksQuorum() {
 			return refuse(fmt.Sprintf("cannot change the replicas of %s: it has no quorum of live, up-to-date voters", base.RangeID(r.RangeId)), "restart its nodes first")
 		}
+		return checkShardTargets(r.RangeDescriptor, c.nodes, op.Voters...)
 	}
 	return nil
 }
@@ -202,6 +207,11 @@ func (c *cluster) checkPolicy(ks base.KeyspaceID, p *metapb.PolicyRecord) (warni
 	want := full.Default
 	if own, ok := full.Keyspaces[ks]; ok {
 		want = own
+	}
+	if p.ShardGroup != "" {
+		if err := c.checkAgents(p.ShardGroup, want.Replicas); err != nil {
+			return nil, err
+		}
 	}
 	s := c.snapshot()
 	firm := want
@@ -326,11 +336,15 @@ func (m *Manager) MayTransfer(ctx context.Context, id base.RangeID, to base.Node
 			voters = append(voters, p.NodeId)
 		}
 	}
+	noun := "range"
+	if d.Shard != nil {
+		noun = "shard"
+	}
 	switch {
 	case !slices.Contains(voters, uint64(to)):
-		return nil, refuse(fmt.Sprintf("%s has no voter of %s", to, id), fmt.Sprintf("choose one of %s, or move the range there first (cairn range move)", operation.FormatNodes(voters)))
+		return nil, refuse(fmt.Sprintf("%s has no voter of %s", to, id), fmt.Sprintf("choose one of %s, or move the %s there first (cairn %[2]s move)", operation.FormatNodes(voters), noun))
 	case node.Draining:
 		return nil, refuse(fmt.Sprintf("%s is draining and must not lead ranges", to), fmt.Sprintf("run cairn node uncordon %s, or choose another node", to))
 	}
-	return d, nil
+	return d, checkShardTargets(d, r.nodes, uint64(to))
 }

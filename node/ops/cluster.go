@@ -88,11 +88,13 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID)
 		st, ok := m.cfg.Store.State(id)
 		switch {
 		case ok && st.LeaderNode == to:
-			return nil
+			if st.Descriptor.GetShard() == nil || st.Descriptor.ShardLeader.GetNodeId() == uint64(to) { // a shard's copy takes over after its replica
+				return nil
+			}
 		case !ok || st.LeaderNode != 0 && st.LeaderNode != m.cfg.Node:
 			return status.Errorf(codes.Aborted, "the leader of %s is now %s: try again", id, st.LeaderNode)
 		}
-		if i := slices.IndexFunc(st.Descriptor.GetReplicas(), func(r *metapb.Replica) bool { return base.NodeID(r.NodeId) == to }); i >= 0 {
+		if i := slices.IndexFunc(st.Descriptor.GetReplicas(), func(r *metapb.Replica) bool { return base.NodeID(r.NodeId) == to }); i >= 0 && st.LeaderNode != to {
 			m.cfg.Store.Transfer(id, base.ReplicaID(st.Descriptor.Replicas[i].ReplicaId))
 		}
 		select {

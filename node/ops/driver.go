@@ -147,6 +147,7 @@ func (m *Manager) observe(op *metapb.Operation, w *operation.ClusterState, pace 
 			return
 		}
 		w.Replicas, w.Bytes = m.drive.replicas, make(map[uint64]uint64)
+		w.Copied = m.copiedBytes(ctx, op, w.Nodes)
 		health, _, _ := m.cfg.Cluster.Health()
 		for _, h := range health {
 			w.Bytes[h.NodeId] = h.GetLoad().GetBytes()
@@ -241,6 +242,9 @@ func (m *Manager) locate(ctx context.Context, op *metapb.Operation, w *operation
 		return nil // another range begins there: the range is gone
 	}
 	w.Range, m.drive.relocated[op.OpId] = now, now
+	if now.Shard != nil {
+		w.Copied = m.copiedBytes(ctx, op, w.Nodes)
+	}
 	w.Bytes = map[uint64]uint64{op.RangeId: uint64(m.drive.sizes[op.OpId])}
 	if op.Leader == 0 {
 		return nil

@@ -9,6 +9,9 @@ const (
 	// StatusTimeout limits the status request to one node, and StatusFanout the number of parallel ones.
 	StatusTimeout = 2 * time.Second
 	StatusFanout  = 32
+	// joinPatience is how long the creation of a shard group waits for missing nodes, which a script may have started just before. It checks every joinPoll.
+	joinPatience = 3 * time.Second
+	joinPoll     = 100 * time.Millisecond
 	// operationPoll is the interval at which the driver checks the progress of operations without an event; users watch it. The next check of an
 	// operation that scans the whole index follows after at least operationScanShare times the duration of the last scan, so that scans of a million
 	// descriptors use at most that fraction of a leader's time. At most operationScanRange per range counts as duration: a scan that waited for a

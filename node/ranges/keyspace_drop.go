@@ -3,6 +3,7 @@ package ranges
 import (
 	"context"
 
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -38,16 +39,23 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 		if len(ds) == 0 {
 			break
 		}
+		var all errgroup.Group
+		all.SetLimit(createsAtOnce)
 		for _, d := range ds {
-			m.endReplicas(ctx, d)
 			gone[d.RangeId] = true
-			if err := m.unpublish(ctx, d); err != nil {
-				return len(gone), err
-			}
+			all.Go(func() error {
+				m.endReplicas(ctx, d)
+				return m.unpublish(ctx, d)
+			})
+		}
+		if err := all.Wait(); err != nil {
+			return len(gone), err
 		}
 	}
-	if !gone[rec.First.GetRangeId()] { // never published, or deleted by an earlier attempt
-		m.endReplicas(ctx, rec.First)
+	for _, d := range initialRanges(rec.KeyspaceRecord) {
+		if !gone[d.RangeId] { // never published, or deleted by an earlier attempt
+			m.endReplicas(ctx, d)
+		}
 	}
 	if _, err := m.write(ctx, name, rec.revision, nil); err != nil {
 		return len(gone), err

@@ -77,13 +77,13 @@ func NewKeyspaces(cfg KeyspacesConfig) *Keyspaces {
 // replicas is the number of replicas of a new keyspace's first range. With fewer nodes it starts with one replica, and more are added as nodes join.
 const replicas = 3
 
-// Create creates a keyspace, and returns when it is usable. It resumes an earlier attempt with the same name.
+// Create creates a keyspace, and returns when it is usable. It resumes an earlier attempt with the same name. A dry run returns no record.
 func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*metapb.KeyspaceRecord, error) {
 	if err := checkCreate(req); err != nil {
 		return nil, err
 	}
 	rec, err := m.findOrCreate(ctx, req)
-	if err != nil {
+	if err != nil || req.DryRun {
 		return nil, err
 	}
 	if err := m.placeReplicas(ctx, rec.KeyspaceRecord); err != nil {
@@ -140,6 +140,8 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 			return nil, err
 		}
 		switch {
+		case rec == nil && req.DryRun:
+			return nil, nil
 		case rec == nil:
 		case rec.State == metapb.KeyspaceState_KEYSPACE_STATE_DROPPING:
 			return nil, status.Errorf(codes.FailedPrecondition, "keyspace %s is being dropped: wait for the end, or run cairn keyspace drop %[1]s again", req.Name)
@@ -304,8 +306,10 @@ func (m *Keyspaces) awaitRanges(ctx context.Context, rec *metapb.KeyspaceRecord)
 		if err != nil || resp.Count >= int64(rec.ShardGroup.Shards) {
 			return err
 		}
-		if err := pause(ctx); err != nil {
-			return err
+		for range 1 + resp.Count/countedPerPause {
+			if err := pause(ctx); err != nil {
+				return err
+			}
 		}
 	}
 }

@@ -51,7 +51,9 @@ const (
 	// and a failover in large batches. Clients need not wait that long: the copies redirect them.
 	publishPause    = 10 * time.Millisecond
 	maxPublishPause = 100 * time.Millisecond
-	// createsAtOnce limits the replicas of a new keyspace that a node creates at once. They share syncs.
+	// countedPerPause is the number of index entries that the creator of a shard group counts per base.RetryMin, so that polling takes little CPU time.
+	countedPerPause = 500
+	// createsAtOnce limits the replicas of a keyspace that a node creates or drops at once. They share syncs.
 	createsAtOnce = 64
 	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was removed: ten election
 	// timeouts, so that an ordinary election causes no reads.

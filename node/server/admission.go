@@ -106,7 +106,8 @@ func (s *Server) awaitMember(ctx context.Context, method string) error {
 
 // operatorMethod reports whether a method that works on a fenced node is called by operators, not by other nodes.
 func operatorMethod(method string) bool {
-	return method == clusterpb.Cluster_Status_FullMethodName || method == clusterpb.Cluster_ListNodes_FullMethodName
+	return method == clusterpb.Cluster_Status_FullMethodName || method == clusterpb.Cluster_ListNodes_FullMethodName ||
+		method == clusterpb.Cluster_ListShards_FullMethodName || method == clusterpb.Cluster_ListEvents_FullMethodName
 }
 
 // fencedMethod reports whether a node must reject method while it may not serve: everything that reads or changes data for clients. The node still
@@ -114,7 +115,7 @@ func operatorMethod(method string) bool {
 func fencedMethod(method string) bool {
 	switch method {
 	case clusterpb.Cluster_Join_FullMethodName, clusterpb.Cluster_Announce_FullMethodName, clusterpb.Cluster_Status_FullMethodName, clusterpb.Cluster_NodeStatus_FullMethodName,
-		clusterpb.Cluster_ListNodes_FullMethodName:
+		clusterpb.Cluster_ListNodes_FullMethodName, clusterpb.Cluster_ListShards_FullMethodName, clusterpb.Cluster_ListEvents_FullMethodName:
 		return false
 	}
 	if openMethod(method) {

@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"slices"
+	"sync"
 
 	"google.golang.org/grpc"
 
@@ -41,7 +42,15 @@ func (s *clusterService) Announce(ctx context.Context, req *clusterpb.AnnounceRe
 
 // Status requests the status of every node and merges the responses.
 func (s *clusterService) Status(ctx context.Context, req *clusterpb.StatusRequest) (*clusterpb.StatusResponse, error) {
-	return s.cfg.collect(ctx, req.Ranges), ctx.Err()
+	var groups []*clusterpb.ShardGroupStatus
+	var wg sync.WaitGroup
+	if req.ShardGroups {
+		wg.Go(func() { groups = s.cfg.groupStatuses(ctx) })
+	}
+	resp := s.cfg.collect(ctx, req.Ranges)
+	wg.Wait()
+	resp.ShardGroups = groups
+	return resp, ctx.Err()
 }
 
 // Check checks the consistency of the cluster.
@@ -56,6 +65,13 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *clusterpb.NodeStat
 
 func (c *services) nodeStatus(ctx context.Context, req *clusterpb.NodeStatusRequest) (*clusterpb.NodeStatusResponse, error) {
 	resp := &clusterpb.NodeStatusResponse{Node: c.ownRecord(), Store: c.node().Store.Metrics(), Supports: c.node().Store.SupportEntries()}
+	resp.Copying = c.node().Shards.Copying()
+	if s := req.Shards; s != nil {
+		resp.Agents, resp.Shards = c.node().Shards.Inspect(ctx, &clusterpb.ListShardsRequest{Group: s.Group, First: s.First, Limit: min(s.Limit, maxListedShards)})
+	}
+	if req.Events != nil {
+		resp.Events = c.localEvents(req.Events)
+	}
 	if !req.Ranges {
 		return resp, nil
 	}

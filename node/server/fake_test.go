@@ -31,6 +31,7 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/ops"
 	"github.com/cairndb/cairn/node/router"
+	nodeshards "github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/watch"
 )
 
@@ -92,7 +93,7 @@ func newFakeNode() *fakeNode {
 }
 
 func (n *fakeNode) parts() Parts {
-	return Parts{Router: n, Leases: n.leases, Watches: n, Keyspaces: n, Members: n, Maintenance: n, Operations: n.operations, Store: n}
+	return Parts{Router: n, Leases: n.leases, Watches: n, Keyspaces: n, Members: n, Maintenance: n, Operations: n.operations, Store: n, Shards: &nodeshards.Shards{}}
 }
 
 // Bootstrap

@@ -56,12 +56,22 @@ func portOf(a net.Addr) int {
 
 // CreateKeyspace creates a keyspace.
 func (s *clusterService) CreateKeyspace(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*clusterpb.CreateKeyspaceResponse, error) {
+	if req.ShardGroup != nil && req.Placement != nil {
+		if err := s.cfg.node().Operations.CheckShardGroup(ctx, req.Name, req.Placement); err != nil {
+			return nil, err
+		}
+	}
 	rec, err := s.cfg.node().Keyspaces.Create(ctx, req)
 	return &clusterpb.CreateKeyspaceResponse{Keyspace: rec}, err
 }
 
 // DropKeyspace deletes a keyspace.
 func (s *clusterService) DropKeyspace(ctx context.Context, req *clusterpb.DropKeyspaceRequest) (*clusterpb.DropKeyspaceResponse, error) {
+	if !req.Force {
+		if err := s.cfg.checkUnused(ctx, req.Name); err != nil {
+			return nil, err
+		}
+	}
 	n, err := s.cfg.node().Keyspaces.Drop(ctx, req.Name)
 	return &clusterpb.DropKeyspaceResponse{Ranges: uint64(n)}, err
 }

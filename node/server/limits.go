@@ -28,6 +28,12 @@ const (
 	httpIdleTimeout   = 3 * time.Minute
 	// scrapesInFlight limits concurrent scrapes of the metrics: two Prometheus servers, and some manual requests.
 	scrapesInFlight = 4
+	// maxListedShards and maxListedEvents keep a response below base.MaxFrameBytes, even with long error texts.
+	maxListedShards = 2000
+	maxListedEvents = 5000
+	// inUseRate is the number of requests per second from which a shard group counts as in use. The measured rate of a busy group falls below it about a
+	// minute after the last request.
+	inUseRate = 0.5
 	// healthTimeout limits a health probe, whose checks run in parallel: half of a kubelet's default timeout.
 	healthTimeout = 500 * time.Millisecond
 	// gatewayPipeBytes is the buffer between the JSON gateway and the gRPC server in the same process: about one window.

@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/ops"
 	"github.com/cairndb/cairn/node/router"
@@ -33,6 +34,8 @@ type Parts struct {
 	Maintenance Maintenance
 	Operations  *ops.Manager
 	Store       Store
+	Shards      Shards
+	Events      *events.Log
 }
 
 // Router brings requests to the ranges that serve them. router.Router implements it.
@@ -107,6 +110,12 @@ type Store interface {
 	Metrics() *clusterpb.StoreMetrics
 	// DiskUsage returns the size of the store on disk, and an estimate of how much of it is live data, in bytes.
 	DiskUsage() (total, live int64)
+}
+
+// Shards reports on this node's copies of shards. shards.Shards implements it.
+type Shards interface {
+	Inspect(context.Context, *clusterpb.ListShardsRequest) ([]*clusterpb.AgentStatus, []*clusterpb.ShardStatus)
+	Copying() []*clusterpb.ShardCopying
 }
 
 // Bootstrap is what a node serves before it is a member. membership.Joiner implements it, together with the node.

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 
 	"golang.org/x/sync/errgroup"
 
@@ -31,6 +32,21 @@ type answer struct {
 // collect requests the status of all nodes in parallel, each with a time-out, and merges the responses. The result is not a consistent snapshot. It lists
 // unreachable nodes as such.
 func (c *services) collect(ctx context.Context, ranges bool) *clusterpb.StatusResponse {
+	var names map[uint64]string
+	var wg sync.WaitGroup
+	if ranges {
+		wg.Go(func() { names = c.keyspaceNames(ctx) })
+	}
+	resp := merge(c.Identity().ClusterID, c.askAll(ctx, &clusterpb.NodeStatusRequest{Ranges: ranges}))
+	wg.Wait()
+	for _, r := range resp.Ranges {
+		r.Keyspace = cmp.Or(names[r.Descriptor_.GetKeyspaceId()], r.Descriptor_.GetShard().GetGroup(), r.Keyspace)
+	}
+	return resp
+}
+
+// askAll sends a request to all nodes, and returns their answers in the order of their ids.
+func (c *services) askAll(ctx context.Context, req *clusterpb.NodeStatusRequest) []answer {
 	own := c.Identity()
 	nodes := slices.DeleteFunc(slices.Clone(c.node().Members.Nodes()), func(n *metapb.NodeRecord) bool {
 		return base.NodeID(n.NodeId) == own.NodeID
@@ -51,28 +67,17 @@ func (c *services) collect(ctx context.Context, ranges bool) *clusterpb.StatusRe
 			asking, cancel := context.WithTimeout(ctx, c.StatusTimeout)
 			defer cancel()
 			if base.NodeID(n.NodeId) == own.NodeID {
-				answers[i].status, answers[i].err = c.nodeStatus(asking, &clusterpb.NodeStatusRequest{Ranges: ranges})
+				answers[i].status, answers[i].err = c.nodeStatus(asking, req)
 				return nil
 			}
-			if answers[i].status, answers[i].err = c.askNode(asking, n, &clusterpb.NodeStatusRequest{Ranges: ranges}); answers[i].err != nil {
+			if answers[i].status, answers[i].err = c.askNode(asking, n, req); answers[i].err != nil {
 				answers[i].err = membership.Unreachable(ctx, n.Address, answers[i].err)
 			}
 			return nil
 		})
 	}
-	var names map[uint64]string
-	if ranges {
-		g.Go(func() error {
-			names = c.keyspaceNames(ctx)
-			return nil
-		})
-	}
 	_ = g.Wait() // each answer carries its own error
-	resp := merge(own.ClusterID, answers)
-	for _, r := range resp.Ranges {
-		r.Keyspace = cmp.Or(names[r.Descriptor_.GetKeyspaceId()], r.Keyspace)
-	}
-	return resp
+	return answers
 }
 
 // keyspaceNames returns the keyspace names by id. They need a quorum of `sys`; without it, a status shows ids.

@@ -9,6 +9,7 @@
 //	claim.go     which range owns the data of a shard, and its deletion
 //	monitor.go   reads the status of a storage, and paces its copying
 //	status.go    answers for node/ranges and node/placement
+//	inspect.go   answers for operators
 //	agent.go     a storage in another process
 package shards
 

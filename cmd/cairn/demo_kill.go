@@ -1,0 +1,145 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+)
+
+// demoProcess is an entry of demoFile.
+type demoProcess struct {
+	Name, Dir         string
+	Address, Endpoint string // of the Cairn node, and of the database
+	PID               int
+}
+
+// demoFile lists the processes of the user's latest demo.
+func demoFile() string {
+	return filepath.Join(os.TempDir(), fmt.Sprintf("cairn-demo-%d.json", os.Getuid()))
+}
+
+func newDemoKill(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "kill [NAME]",
+		Short: "Kill a process of the demo's database",
+		Long: `Kill a process of the database that cairn demo --database runs, as kill -9 does, and wait until all shards have a leader again. The demo
+restarts the process after ` + demoRestart.String() + ".",
+		Example: `  cairn demo kill --busiest
+  cairn demo kill demo2`,
+		Args: cobra.MaximumNArgs(1),
+		ValidArgsFunction: func(*cobra.Command, []string, string) ([]string, cobra.ShellCompDirective) {
+			return demoNames(runningDemo()), cobra.ShellCompDirectiveNoFileComp
+		},
+	}
+	busiest := c.Flags().Bool("busiest", false, "kill the process that leads the most shards")
+	c.RunE = func(c *cobra.Command, args []string) error {
+		if *busiest == (len(args) == 1) {
+			return &usageError{[]error{errors.New("give either a name or --busiest")}}
+		}
+		ctx, cancel := context.WithTimeout(c.Context(), changeTimeout)
+		defer cancel()
+		return killDemoProcess(ctx, e, strings.Join(args, ""))
+	}
+	return c
+}
+
+// killDemoProcess kills the process with the given name, or else the busiest one.
+func killDemoProcess(ctx context.Context, e env, name string) error {
+	running := runningDemo()
+	if len(running) == 0 {
+		return errors.New("no demo with a database is running on this machine: start one with make demo")
+	}
+	leads := map[string]uint32{}
+	if err := awaitDemoGroup(ctx, running[0].Address, func(g groupStatusView) bool {
+		for _, a := range g.Agents {
+			leads[a.Endpoint] = a.Leaders
+		}
+		return true
+	}); err != nil {
+		return err
+	}
+	at := slices.Index(demoNames(running), name)
+	for i, p := range running {
+		if name == "" && (at < 0 || leads[p.Endpoint] >= leads[running[at].Endpoint]) { // a tie spares the first node, which commands use by default
+			at = i
+		}
+	}
+	if at < 0 {
+		return fmt.Errorf("no process %q is running (running: %s)", name, strings.Join(demoNames(running), ", "))
+	}
+	victim, killed := running[at], time.Now()
+	if err := syscall.Kill(victim.PID, syscall.SIGKILL); err != nil {
+		return fmt.Errorf("kill %s (process %d): %w", victim.Name, victim.PID, err)
+	}
+	fmt.Fprintf(e.out, "killed %s (process %d), which led %d of %d shards\n", victim.Name, victim.PID, leads[victim.Endpoint], demoShards)
+	if running = slices.Delete(running, at, at+1); len(running) < 2 {
+		_, err := fmt.Fprintf(e.out, "no majority is left: the shards are unavailable until the processes restart, within %s\n", demoRestart)
+		return err
+	}
+	if err := awaitDemoGroup(ctx, running[0].Address, func(g groupStatusView) bool { return g.Leaderless == 0 }); err != nil {
+		return err
+	}
+	cairn, _ := commandPaths(os.Args[0])
+	_, err := fmt.Fprintf(e.out, "all shards have a leader again after %s; %s restarts in %s\nsee what happened: %s events --since 1m --host %s\n",
+		time.Since(killed).Round(10*time.Millisecond), victim.Name, demoRestart, cairn, running[0].Address)
+	return err
+}
+
+// runningDemo returns the demo's live processes. It checks their command lines, because a demo that was killed leaves its file, and process ids are reused.
+func runningDemo() (all []demoProcess) {
+	if raw, err := os.ReadFile(demoFile()); err != nil || json.Unmarshal(raw, &all) != nil {
+		return nil
+	}
+	return slices.DeleteFunc(all, func(p demoProcess) bool {
+		args, err := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", p.PID))
+		return err != nil || !strings.Contains(string(args), "\x00--dir\x00"+p.Dir+"\x00")
+	})
+}
+
+func demoNames(all []demoProcess) (names []string) {
+	for _, p := range all {
+		names = append(names, p.Name)
+	}
+	return names
+}
+
+// awaitDemoGroup polls the status of the demo's shard group until done accepts it.
+func awaitDemoGroup(ctx context.Context, address string, done func(groupStatusView) bool) error {
+	return retryDemo(ctx, address, func(cl clusterpb.ClusterClient) error {
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: demoGroup})
+		if g := toGroupStatusView(resp.GetGroup()); err == nil && !done(g) {
+			return fmt.Errorf("%d shards have no leader", g.Leaderless)
+		}
+		return err
+	})
+}
+
+// retryDemo repeats a call to a node until it succeeds or ctx ends.
+func retryDemo(ctx context.Context, address string, call func(clusterpb.ClusterClient) error) error {
+	conn, err := (&hostFlag{address: address}).dial()
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close() }()
+	for {
+		if err = call(clusterpb.NewClusterClient(conn)); err == nil {
+			return nil
+		}
+		select {
+		case <-time.After(demoPoll):
+		case <-ctx.Done():
+			return err
+		}
+	}
+}

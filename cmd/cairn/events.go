@@ -1,0 +1,171 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+)
+
+// eventFlags are the flags that select events.
+type eventFlags struct {
+	group, shard, node string
+	kinds              []string
+	since              time.Duration
+}
+
+// eventView is the output for an event. Scripts rely on its JSON: fields may only be added.
+type eventView struct {
+	Time     string  `json:"time"`
+	Node     uint64  `json:"node"`
+	NodeName string  `json:"node_name"`
+	Kind     string  `json:"kind"`
+	Group    string  `json:"group,omitempty"`
+	Shard    *uint32 `json:"shard,omitempty"`
+	Epoch    uint64  `json:"epoch,omitempty"`
+	Peer     uint64  `json:"peer,omitempty"` // the other node, such as the previous leader
+	Message  string  `json:"message"`
+}
+
+func newEvents(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "events",
+		Short: "Show leader changes, possible losses and refusals",
+		Long: `Show the events of all nodes, oldest first by the nodes' clocks. Each line has the time, the node, the kind, the shard or group, and details.
+With -o json, each line is a JSON object. A node keeps its latest 20,000 events; a crash may lose the very last ones.
+
+Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
+		Example: `  cairn events --since 10m
+  cairn events --shard orders/112 --follow
+  cairn events --kind possible-loss -o json | jq .message`,
+		Args: cobra.NoArgs,
+	}
+	var f eventFlags
+	c.Flags().StringVar(&f.group, "group", "", "only events of the shard group `NAME`")
+	c.Flags().StringVar(&f.shard, "shard", "", "only events of this `SHARD`, such as orders/112")
+	c.Flags().StringVar(&f.node, "node", "", "only events that involve this `NODE`")
+	c.Flags().StringSliceVar(&f.kinds, "kind", nil, "only events of these `KINDS`")
+	c.Flags().DurationVar(&f.since, "since", 0, "only events of the last `DURATION`")
+	limit := c.Flags().Uint32("limit", 100, "show the latest `N` events, at most 5000")
+	follow := c.Flags().BoolP("follow", "f", false, "keep printing new events")
+	c.MarkFlagsMutuallyExclusive("group", "shard")
+	completeFlag(c, "group", completer(e, listShardGroups))
+	completeFlag(c, "shard", completer(e, listShards))
+	completeFlag(c, "node", completer(e, listNodes))
+	completeValues(c, "kind", eventKinds()...)
+	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		filter, err := f.filter(out.nodes)
+		if err != nil {
+			return err
+		}
+		return printEvents(ctx, e, cl, &clusterpb.ListEventsRequest{Filter: filter, Limit: *limit}, *follow, out)
+	})
+	return c
+}
+
+// eventKinds returns the names of the kinds, starting with kind 1.
+func eventKinds() (names []string) {
+	for k := 1; k < len(eventpb.Kind_name); k++ {
+		names = append(names, kindString(eventpb.Kind(k)))
+	}
+	return names
+}
+
+func kindString(k eventpb.Kind) string {
+	return strings.ReplaceAll(enumString("KIND_", k.String()), "_", "-")
+}
+
+func (f *eventFlags) filter(names *nodeDirectory) (*eventpb.Filter, error) {
+	out := &eventpb.Filter{Group: f.group}
+	var shardErr, nodeErr, kindErr error
+	if f.shard != "" {
+		out.Shard = new(uint32)
+		out.Group, *out.Shard, shardErr = parseShard(f.shard)
+	}
+	if f.node != "" {
+		out.NodeId, nodeErr = names.parse(f.node)
+	}
+	for _, name := range f.kinds {
+		i := slices.Index(eventKinds(), name)
+		if out.Kinds = append(out.Kinds, eventpb.Kind(i+1)); i < 0 {
+			kindErr = fmt.Errorf("--kind: unknown kind %q (valid: %s)", name, strings.Join(eventKinds(), ", "))
+		}
+	}
+	if f.since != 0 {
+		out.SinceUnixMicros = time.Now().Add(-f.since.Abs()).UnixMicro()
+	}
+	return out, joinUsageErrors(shardErr, nodeErr, kindErr)
+}
+
+// printEvents prints the requested events. With follow it polls for more until ctx ends, also across a restart of the node.
+func printEvents(ctx context.Context, e env, cl clusterpb.ClusterClient, req *clusterpb.ListEventsRequest, follow bool, out printer) error {
+	var unreachable []uint64
+	for failures := 0; ; {
+		reqCtx, cancel := context.WithTimeout(ctx, statusTimeout)
+		resp, err := cl.ListEvents(reqCtx, req)
+		cancel()
+		if err == nil {
+			if len(resp.Unreachable) > 0 && !slices.Equal(resp.Unreachable, unreachable) {
+				fmt.Fprintf(e.err, "events of unreachable nodes are missing: %s\n", out.nodes.list(resp.Unreachable))
+			}
+			if resp.Omitted > 0 {
+				fmt.Fprintf(e.err, "omitted %s: raise --limit, or add a filter\n", plural(int(resp.Omitted), "older event", "older events"))
+			}
+			if err := out.events(resp.Events); err != nil || !follow {
+				return err
+			}
+			req.After, req.Limit, unreachable, failures = resp.Next, 0, resp.Unreachable, 0
+		} else if failures++; req.After == nil || failures > waitTries {
+			return err
+		}
+		select {
+		case <-time.After(waitPause):
+			out.nodes = fetchDirectory(ctx, cl) // nodes may have joined
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}
+
+func (p printer) eventView(e *eventpb.Event) eventView {
+	return eventView{Time: time.UnixMicro(e.UnixMicros).UTC().Format("2006-01-02T15:04:05.000Z"), Node: e.NodeId, NodeName: p.nodes.name(e.NodeId),
+		Kind: kindString(e.Kind), Group: e.Group, Shard: e.Shard, Epoch: e.Epoch, Peer: e.PeerNodeId, Message: p.nodes.withNames(e.Message)}
+}
+
+func (p printer) events(events []*eventpb.Event) error {
+	var rows [][]string
+	for _, e := range events {
+		v := p.eventView(e)
+		if p.json {
+			if err := json.NewEncoder(p.w).Encode(v); err != nil {
+				return err
+			}
+			continue
+		}
+		subject, detail := orDash(v.Group), oneLine(v.Message)
+		if v.Shard != nil {
+			subject = shardName(v.Group, *v.Shard)
+		}
+		if v.Peer != 0 && e.Kind == eventpb.Kind_KIND_LEADER_CHANGED {
+			detail += " from " + p.nodes.name(v.Peer)
+		}
+		if v.Epoch != 0 {
+			detail += fmt.Sprintf(" (epoch %d)", v.Epoch)
+		}
+		rows = append(rows, []string{v.Time, v.NodeName, v.Kind, subject, detail})
+	}
+	if p.json {
+		return nil
+	}
+	return p.rows(nil, rows)
+}
+
+// oneLine makes joined errors fit into a table.
+func oneLine(text string) string { return strings.ReplaceAll(text, "\n", "; ") }

@@ -1,0 +1,122 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"regexp"
+	"strconv"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+// The cluster identifies a shard by its range, and users by group and number. The ranges of a group have consecutive ids, so its record translates both ways.
+
+func shardName(group string, n uint32) string { return fmt.Sprintf("%s/%d", group, n) }
+
+func parseShard(text string) (group string, n uint32, err error) {
+	group, number, _ := strings.Cut(text, "/")
+	parsed, err := strconv.ParseUint(number, 10, 32)
+	if err != nil || group == "" {
+		return "", 0, &usageError{[]error{fmt.Errorf("invalid shard %q: want GROUP/NUMBER, such as orders/112", text)}}
+	}
+	return group, uint32(parsed), nil
+}
+
+// rangeName returns orders/112 for a shard, and r104 for any other range.
+func rangeName(d *metapb.RangeDescriptor) string {
+	if d.GetShard() != nil {
+		return shardName(d.Shard.Group, desc.ShardNumber(d))
+	}
+	return fmt.Sprintf("r%d", d.GetRangeId())
+}
+
+// rangeIDs matches a range in a text from a node, with the words around it that differ for a shard.
+var rangeIDs = regexp.MustCompile(`\b(range (?:why |show )?)?r([1-9][0-9]{2,})\b( of [a-z][a-z0-9_-]*)?`)
+
+// withShardNames replaces the range ids of shards in a text.
+func (n *nodeDirectory) withShardNames(text string) string {
+	if n == nil || n.groups == nil {
+		return text
+	}
+	return rangeIDs.ReplaceAllStringFunc(text, func(s string) string {
+		m := rangeIDs.FindStringSubmatch(s)
+		id, _ := strconv.ParseUint(m[2], 10, 64) // after an overflow it matches no group
+		for _, g := range n.groups() {
+			if number := id - g.First.GetRangeId(); number < uint64(g.ShardGroup.Shards) {
+				return strings.Replace(m[1], "range", "shard", 1) + shardName(g.Name, uint32(number)) + strings.TrimSuffix(m[3], " of "+g.Name)
+			}
+		}
+		return s
+	})
+}
+
+// resolveRange parses a range ID, or a shard such as orders/112.
+func resolveRange(ctx context.Context, cl clusterpb.ClusterClient, text string) (uint64, error) {
+	if !strings.Contains(text, "/") {
+		return parseRange(text)
+	}
+	return resolveShard(ctx, cl, text)
+}
+
+// resolveShard returns the range of a shard.
+func resolveShard(ctx context.Context, cl clusterpb.ClusterClient, text string) (uint64, error) {
+	name, n, err := parseShard(text)
+	if err != nil {
+		return 0, err
+	}
+	g, err := findShardGroup(ctx, cl, name)
+	if err != nil {
+		return 0, err
+	}
+	if n >= g.ShardGroup.Shards {
+		return 0, status.Errorf(codes.NotFound, "no shard %s: the last one is %s", text, shardName(name, g.ShardGroup.Shards-1))
+	}
+	return g.First.GetRangeId() + uint64(n), nil
+}
+
+func findShardGroup(ctx context.Context, cl clusterpb.ClusterClient, name string) (*metapb.KeyspaceRecord, error) {
+	groups, err := fetchShardGroups(ctx, cl)
+	if err != nil {
+		return nil, err
+	}
+	for _, g := range groups {
+		if g.Name == name {
+			return g, nil
+		}
+	}
+	return nil, status.Errorf(codes.NotFound, "no shard group %s: list the groups with cairn shard-group ls", name)
+}
+
+func fetchShardGroups(ctx context.Context, cl clusterpb.ClusterClient) (out []*metapb.KeyspaceRecord, err error) {
+	resp, err := cl.ListKeyspaces(ctx, &clusterpb.ListKeyspacesRequest{})
+	for _, k := range resp.GetKeyspaces() {
+		if k.ShardGroup != nil {
+			out = append(out, k)
+		}
+	}
+	return out, err
+}
+
+func listShardGroups(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
+	groups, err := fetchShardGroups(ctx, cl)
+	for _, g := range groups {
+		out = append(out, g.Name)
+	}
+	return out, err
+}
+
+func listShards(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
+	groups, err := fetchShardGroups(ctx, cl)
+	for _, g := range groups {
+		for n := range g.ShardGroup.Shards {
+			out = append(out, shardName(g.Name, n))
+		}
+	}
+	return out, err
+}

@@ -1,0 +1,203 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+)
+
+// shownEvents is the number of events in cairn shard show.
+const shownEvents = 10
+
+// shardView is the output for a shard. Scripts rely on its JSON: fields may only be added.
+type shardView struct {
+	Shard    uint32   `json:"shard"`
+	Range    uint64   `json:"range"`
+	State    string   `json:"state"`
+	Paused   bool     `json:"paused"`
+	Leader   uint64   `json:"leader"` // node; 0: no copy serves
+	Endpoint string   `json:"endpoint"`
+	Epoch    uint64   `json:"epoch"`
+	Bytes    uint64   `json:"bytes"` // of the largest copy
+	QPS      float64  `json:"rate"`
+	Copies   []uint64 `json:"copies"` // nodes
+
+	// Only in cairn shard show.
+	Members []copyView  `json:"members,omitempty"`
+	Events  []eventView `json:"events,omitempty"`
+}
+
+type copyView struct {
+	Node     uint64  `json:"node"`
+	Role     string  `json:"role"`
+	State    string  `json:"state"`
+	Position string  `json:"position"` // EPOCH:OFFSET; empty: unknown
+	Bytes    uint64  `json:"bytes"`
+	Lag      *uint64 `json:"lag_bytes"` // null: unknown
+	Waiting  string  `json:"waiting"`
+}
+
+func newShardLs(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use: "ls GROUP", Aliases: []string{"list"},
+		Short: "List the shards of a group",
+		Long: `List the shards of a group, as their nodes report them now. EPOCH increases with each new leader.
+
+STATE:
+  led           a copy serves clients
+  handing over  the leader has stopped, and another copy is about to lead
+  no leader     no reachable copy serves clients: see cairn shard show`,
+		Example: `  cairn shard ls orders
+  cairn shard ls orders -o json | jq '.[] | select(.leader == 0)'`,
+		Args: cobra.ExactArgs(1),
+	}
+	completeArgs(c, e, listShardGroups)
+	runWithClient(c, e, groupTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		var views []shardView
+		for more := true; more; {
+			reqCtx, cancel := context.WithTimeout(ctx, statusTimeout)
+			resp, err := cl.ListShards(reqCtx, &clusterpb.ListShardsRequest{Group: args[0], First: uint32(len(views)), Limit: ^uint32(0)})
+			if cancel(); err != nil {
+				return err
+			}
+			for _, st := range resp.Shards {
+				views = append(views, toShardView(st))
+			}
+			more = len(views) < int(resp.Group.GetRecord().GetShardGroup().GetShards())
+		}
+		return out.rows(views, out.shardRows(args[0], views...))
+	})
+	return c
+}
+
+func newShardShow(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "show SHARD",
+		Short: "Show the copies and the latest events of a shard",
+		Long: `Show the copies and the latest events of a shard.
+
+  STATE     leading, caught up, behind, or copying; complete: no leader reports on the copy; no data; unreachable
+  POSITION  EPOCH:OFFSET of the last record that the copy has synced
+  LAG       data that the copy lacks, according to the leader
+  WAITING   why the copy cannot take its next step`,
+		Example: `  cairn shard show orders/112
+  cairn shard show orders/112 -o json | jq .members`,
+		Args: cobra.ExactArgs(1),
+	}
+	completeArgs(c, e, listShards)
+	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		group, n, err := parseShard(args[0])
+		if err != nil {
+			return err
+		}
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: group, First: n, Limit: 1})
+		if err != nil {
+			return err
+		}
+		filter := &eventpb.Filter{Group: group, Shard: &n, SinceUnixMicros: resp.Group.GetRecord().GetCreatedUnixMicros()}
+		events, err := cl.ListEvents(ctx, &clusterpb.ListEventsRequest{Filter: filter, Limit: shownEvents})
+		if err != nil {
+			return err
+		}
+		return out.shard(group, resp.Shards[0], events)
+	})
+	return c
+}
+
+func toShardView(st *clusterpb.ShardStatus) shardView {
+	d, l := st.Descriptor_, st.Descriptor_.GetShardLeader()
+	v := shardView{Shard: st.Shard, Range: d.GetRangeId(), State: "no leader", Paused: d.GetShard().GetPaused(), Epoch: l.GetEpoch(), Copies: replicaNodes(d)}
+	for _, c := range st.Copies {
+		v.Bytes = max(v.Bytes, c.Bytes)
+	}
+	switch c := copyOn(st, l.GetNodeId()); {
+	case c.GetServes():
+		v.State, v.Leader, v.Endpoint, v.QPS = "led", l.NodeId, l.Endpoint, c.Rate
+	case c != nil && l.Closed:
+		v.State = "handing over"
+	}
+	return v
+}
+
+// copyOn returns a node's report on its copy, or nil.
+func copyOn(st *clusterpb.ShardStatus, node uint64) *clusterpb.CopyStatus {
+	if i := slices.IndexFunc(st.Copies, func(c *clusterpb.CopyStatus) bool { return c.NodeId == node }); i >= 0 {
+		return st.Copies[i]
+	}
+	return nil
+}
+
+func toCopyView(r *metapb.Replica, c, leader *clusterpb.CopyStatus) copyView {
+	v := copyView{Node: r.NodeId, Role: enumString("REPLICA_ROLE_", r.Role.String()), State: "complete", Bytes: c.GetBytes(), Waiting: c.GetWaiting()}
+	for _, f := range leader.GetFollowers() {
+		if f.ReplicaId == r.ReplicaId {
+			if v.State, v.Lag = "behind", &f.BytesLeft; f.CaughtUp {
+				v.State = "caught up"
+			}
+		}
+	}
+	switch {
+	case c.GetPosition() == nil:
+		v.State = "no data"
+		return v
+	case c == leader:
+		v.State = "leading"
+	case !c.Whole:
+		v.State = "copying"
+	}
+	v.Position = fmt.Sprintf("%d:%d", c.Position.Epoch, c.Position.Offset)
+	return v
+}
+
+func (p printer) shardRows(group string, views ...shardView) [][]string {
+	rows := [][]string{{"SHARD", "STATE", "LEADER", "EPOCH", "SIZE", "QPS", "COPIES"}}
+	for _, v := range views {
+		leader := "-"
+		if v.Leader != 0 {
+			leader = p.nodes.name(v.Leader)
+		}
+		if v.Paused {
+			v.State += ", paused"
+		}
+		rows = append(rows, []string{shardName(group, v.Shard), v.State, leader, fmt.Sprint(v.Epoch), byteCount(v.Bytes), fmt.Sprintf("%.0f", v.QPS), orDash(p.nodes.list(v.Copies))})
+	}
+	return rows
+}
+
+func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterpb.ListEventsResponse) error {
+	v := toShardView(st)
+	rows := append(p.shardRows(group, v), nil, []string{"NODE", "ROLE", "STATE", "POSITION", "SIZE", "LAG", "WAITING"})
+	for _, r := range st.Descriptor_.GetReplicas() {
+		c, size, lag := toCopyView(r, copyOn(st, r.NodeId), copyOn(st, v.Leader)), "-", "-"
+		if slices.Contains(events.Unreachable, r.NodeId) {
+			c.State = "unreachable"
+		} else if v.Leader == 0 && 2*len(st.Copies) <= len(v.Copies) {
+			c.Waiting = cmp.Or(c.Waiting, fmt.Sprintf("no majority: %d of %d copies are reachable", len(st.Copies), len(v.Copies)))
+		}
+		if c.Position != "" {
+			size = byteCount(c.Bytes)
+		}
+		if c.Lag != nil {
+			lag = byteCount(*c.Lag)
+		}
+		v.Members = append(v.Members, c)
+		rows = append(rows, []string{p.nodes.name(c.Node), c.Role, c.State, orDash(c.Position), size, lag, orDash(oneLine(p.nodes.withNames(c.Waiting)))})
+	}
+	for _, e := range events.Events {
+		v.Events = append(v.Events, p.eventView(e))
+	}
+	if p.json || len(v.Events) == 0 {
+		return p.rows(v, rows)
+	}
+	if err := p.rows(nil, append(rows, nil)); err != nil {
+		return err
+	}
+	return p.events(events.Events)
+}

@@ -1,0 +1,137 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/node/systable"
+)
+
+// ListShards asks all nodes about their copies, because the index still names a leader that has died. It needs no quorum.
+func (s *clusterService) ListShards(ctx context.Context, req *clusterpb.ListShardsRequest) (*clusterpb.ListShardsResponse, error) {
+	records, err := s.cfg.shardGroups(ctx)
+	if err != nil {
+		return nil, err
+	}
+	i := slices.IndexFunc(records, func(r *metapb.KeyspaceRecord) bool { return r.Name == req.Group })
+	if i < 0 {
+		return nil, &base.Refused{For: base.RefusedUnknown, Reason: "no shard group " + req.Group, Instead: "list the groups with cairn shard-group ls"}
+	}
+	rec, total := records[i], records[i].ShardGroup.Shards
+	if req.First >= total {
+		return nil, &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("no shard %s/%d", rec.Name, req.First), Instead: fmt.Sprintf("the last one is %s/%d", rec.Name, total-1)}
+	}
+	req.Limit = min(req.Limit, total-req.First, maxListedShards)
+	answers := s.cfg.askAll(ctx, &clusterpb.NodeStatusRequest{Shards: req})
+	resp := &clusterpb.ListShardsResponse{Group: groupStatus(rec, answers)}
+	for i := range req.Limit {
+		resp.Shards = append(resp.Shards, &clusterpb.ShardStatus{Shard: req.First + i})
+	}
+	add := func(d *metapb.RangeDescriptor, copies ...*clusterpb.CopyStatus) {
+		if i := desc.ShardNumber(d) - req.First; i < req.Limit && d.GetKeyspaceId() == rec.KeyspaceId {
+			st := resp.Shards[i]
+			if st.Copies = append(st.Copies, copies...); d.Generation > st.Descriptor_.GetGeneration() {
+				st.Descriptor_ = d
+			}
+		}
+	}
+	for _, a := range answers {
+		for _, st := range a.status.GetShards() {
+			add(st.Descriptor_, st.Copies...)
+		}
+	}
+	if slices.ContainsFunc(resp.Shards, func(st *clusterpb.ShardStatus) bool { return st.Descriptor_ == nil }) {
+		for _, d := range s.cfg.indexedShards(ctx, rec, req) {
+			add(d)
+		}
+	}
+	return resp, ctx.Err()
+}
+
+// shardGroups returns the records of all shard groups. Without a quorum of `sys` they may be stale.
+func (c *services) shardGroups(ctx context.Context) (records []*metapb.KeyspaceRecord, err error) {
+	for _, from := range []systable.Reader{c.node().Router, systable.Serializable(c.node().Router)} {
+		ctx, cancel := context.WithTimeout(ctx, c.StatusTimeout)
+		records, err = systable.Keyspaces(ctx, from)
+		if cancel(); err == nil {
+			break
+		}
+	}
+	return slices.DeleteFunc(records, func(r *metapb.KeyspaceRecord) bool { return r.ShardGroup == nil }), err
+}
+
+// indexedShards returns the requested descriptors from the index, or none if it is not available.
+func (c *services) indexedShards(ctx context.Context, rec *metapb.KeyspaceRecord, req *clusterpb.ListShardsRequest) (out []*metapb.RangeDescriptor) {
+	ctx, cancel := context.WithTimeout(ctx, c.StatusTimeout)
+	defer cancel()
+	start, end := route.IndexSpan(base.KeyspaceID(rec.KeyspaceId), desc.ShardKey(req.First))
+	resp, _ := c.node().Router.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: int64(req.Limit), Serializable: true})
+	for _, kv := range resp.GetKvs() {
+		if d, err := desc.Decode(kv.Value); err == nil {
+			out = append(out, d)
+		}
+	}
+	return out
+}
+
+// groupStatuses returns the status of all shard groups. A cluster without storage agents is spared the requests.
+func (c *services) groupStatuses(ctx context.Context) (out []*clusterpb.ShardGroupStatus) {
+	if !slices.ContainsFunc(c.node().Members.Nodes(), func(n *metapb.NodeRecord) bool { return len(n.Agents) > 0 }) {
+		return nil
+	}
+	var answers []answer
+	var wg sync.WaitGroup
+	wg.Go(func() { answers = c.askAll(ctx, &clusterpb.NodeStatusRequest{Shards: &clusterpb.ListShardsRequest{}}) })
+	records, err := c.shardGroups(ctx)
+	if wg.Wait(); err != nil {
+		c.Logger.Debug("cannot read the shard groups", "error", err)
+	}
+	for _, rec := range records {
+		out = append(out, groupStatus(rec, answers))
+	}
+	return out
+}
+
+func groupStatus(rec *metapb.KeyspaceRecord, answers []answer) *clusterpb.ShardGroupStatus {
+	g := &clusterpb.ShardGroupStatus{Record: rec}
+	for _, a := range answers {
+		for _, agent := range a.status.GetAgents() {
+			if agent.Group == rec.Name {
+				g.Agents = append(g.Agents, agent)
+			}
+		}
+		for _, agent := range a.record.Agents {
+			if agent.Group == rec.Name && a.err != nil && !liveness.IsFinal(a.record.State) {
+				g.Agents = append(g.Agents, &clusterpb.AgentStatus{NodeId: a.record.NodeId, Group: rec.Name, Endpoint: agent.Endpoint, Problem: "the node is unreachable"})
+			}
+		}
+	}
+	return g
+}
+
+// checkUnused returns an error if name is a shard group that has recently served clients.
+func (c *services) checkUnused(ctx context.Context, name string) error {
+	rate := 0.0
+	for _, g := range c.groupStatuses(ctx) {
+		for _, a := range g.Agents {
+			if a.Group == name && g.Record.State != metapb.KeyspaceState_KEYSPACE_STATE_DROPPING {
+				rate += a.Rate
+			}
+		}
+	}
+	if rate < inUseRate {
+		return nil
+	}
+	return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("shard group %s is in use, at %.1f requests per second", name, rate),
+		Instead: "stop its clients and wait a minute, or add --force"}
+}

@@ -1,0 +1,94 @@
+package shards
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Inspect returns the state of the node's agents, and of its copies of the requested shards. An empty group selects all agents.
+func (s *Shards) Inspect(ctx context.Context, req *clusterpb.ListShardsRequest) (agents []*clusterpb.AgentStatus, shards []*clusterpb.ShardStatus) {
+	for i := range s.cfg.Groups {
+		g := &s.cfg.Groups[i]
+		if req.Group != "" && req.Group != g.Name {
+			continue
+		}
+		a := &clusterpb.AgentStatus{NodeId: uint64(s.cfg.Node), Group: g.Name, Endpoint: g.Endpoint}
+		requested, err := readStatus(ctx, g, req.First, req.Limit)
+		if err != nil {
+			a.Problem = reasonOf(err)
+		}
+		for _, c := range s.ofGroup(g) {
+			view := s.store.View(c.id)
+			if view == nil {
+				continue
+			}
+			st := s.inspectCopy(c, view.Descriptor, requested[c.shard], a.Problem)
+			a.Copies, a.Bytes, a.Rate = a.Copies+1, a.Bytes+st.Bytes, a.Rate+st.Rate
+			if st.Serves {
+				a.Leaders++
+			}
+			if n := uint32(c.shard); n >= req.First && n-req.First < req.Limit {
+				shards = append(shards, &clusterpb.ShardStatus{Shard: n, Descriptor_: view.Descriptor, Copies: []*clusterpb.CopyStatus{st}})
+			}
+		}
+		agents = append(agents, a)
+	}
+	return agents, shards
+}
+
+// Copying returns the progress of the new copies of the shards that this node leads.
+func (s *Shards) Copying() (out []*clusterpb.ShardCopying) {
+	isLearner := func(r *metapb.Replica) bool { return r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER }
+	for _, c := range s.all() {
+		if view := s.store.View(c.id); view != nil && slices.ContainsFunc(view.Descriptor.Replicas, isLearner) {
+			if sent, _ := s.Sending(view.Descriptor); sent > 0 {
+				out = append(out, &clusterpb.ShardCopying{Descriptor_: view.Descriptor, BytesSent: sent})
+			}
+		}
+	}
+	return out
+}
+
+// readStatus asks the storage about n shards. It asks about at least one, to find out whether the storage answers.
+func readStatus(ctx context.Context, g *Group, first, n uint32) (map[shard.ID]*shard.Status, error) {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	ids := make([]shard.ID, max(n, 1))
+	for i := range ids {
+		ids[i] = shard.ID(first) + shard.ID(i)
+	}
+	all, err := g.Storage.Status(ctx, ids...)
+	out := make(map[shard.ID]*shard.Status, len(all))
+	for i := range all {
+		out[all[i].ID] = &all[i]
+	}
+	return out, err
+}
+
+// inspectCopy describes a copy. st is nil if the storage was not asked about the copy, or has not reported it.
+func (s *Shards) inspectCopy(c *localCopy, d *metapb.RangeDescriptor, st *shard.Status, problem string) *clusterpb.CopyStatus {
+	c.mu.Lock()
+	latest, waiting := c.status, c.waiting
+	c.mu.Unlock()
+	out := &clusterpb.CopyStatus{NodeId: uint64(s.cfg.Node), Rate: s.store.Rate(c.id)}
+	if st != nil && !st.Held.Missing {
+		latest = *st
+		out.Position, out.Whole = &metapb.ShardPosition{Epoch: uint64(st.Held.Position.Epoch), Offset: st.Held.Position.Offset}, st.Held.Whole
+		for _, f := range st.Followers {
+			out.Followers = append(out.Followers, &clusterpb.FollowerStatus{ReplicaId: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: uint64(max(f.BytesLeft, 0))})
+		}
+	}
+	out.Bytes, out.Waiting = uint64(max(latest.Bytes, 0)), cmp.Or(problem, latest.Failure, waiting)
+	if v := c.serving.Load(); v != nil {
+		lease, ok := s.store.Lease(c.id) // not Shards.leads, which counts a request
+		out.Serves = ok && lease.Term() == v.term
+	} else if d.Shard.GetElection() == metapb.ShardElection_SHARD_ELECTION_DATABASE {
+		out.Serves = problem == "" && d.ShardLeader.GetNodeId() == out.NodeId && d.ShardLeader.GetReplicaId() == latest.Leader
+	}
+	return out
+}
