@@ -16,13 +16,11 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
-	"github.com/cairndb/cairn/examples/shardkv/kvpb"
 )
 
 var cluster = []string{"127.0.0.1:7411", "127.0.0.1:7412", "127.0.0.1:7413"}
@@ -43,9 +41,7 @@ func start(ctx context.Context, dir, address string) (*server, error) {
 	if err != nil {
 		return nil, err
 	}
-	api := grpc.NewServer(grpc.WaitForHandlers(true))
-	kvpb.RegisterShardKVServer(api, db)
-	go api.Serve(l)
+	go db.Serve(l)
 
 	node, err := cairn.Start(ctx, cairn.Config{
 		Store:  filepath.Join(dir, "cairn"),
@@ -60,7 +56,6 @@ func start(ctx context.Context, dir, address string) (*server, error) {
 		ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
 		defer cancel()
 		err := node.Stop(ctx) // hands over its shards
-		api.Stop()
 		return errors.Join(err, db.Close())
 	})}, nil
 }

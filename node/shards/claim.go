@@ -68,8 +68,17 @@ func (s *Shards) markCopy(ctx context.Context, c *localCopy, replica base.Replic
 		return false, err
 	}
 	defer c.data.Release(1)
-	had = c.record.GetReplicaId() == uint64(replica)
-	return had, s.claim(c, uint64(replica))
+	if c.record.GetReplicaId() != uint64(replica) {
+		c.update(func() { c.creating = true })
+	}
+	return c.had(replica), s.claim(c, uint64(replica))
+}
+
+// had reports whether the copy of a replica may have acknowledged writes, so that it is lost if it is missing. c.data is held.
+func (c *localCopy) had(replica base.ReplicaID) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.record.GetReplicaId() == uint64(replica) && !c.creating
 }
 
 // drop deletes the data of a replica that was removed. Without a storage the claim remains, and a later start deletes the data.

@@ -37,6 +37,7 @@ type localCopy struct {
 	status   shard.Status // latest reading
 	statusAt time.Time    // when it was requested
 	started  bool         // Follow or Lead has succeeded, and the storage has reported no failure since
+	creating bool         // no Follow has succeeded yet, and the storage has run since the first one: a missing copy was never created
 	failures failures
 	handOver handOver
 
@@ -200,7 +201,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 func (c *localCopy) onStorageEnded() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.obsolete, c.started, c.status.Leader = true, false, 0
+	c.obsolete, c.started, c.creating, c.status.Leader = true, false, false, 0
 	c.core.OnRestarted()
 	c.setServing(nil)
 	if c.cancel != nil {

@@ -128,7 +128,7 @@ func (s *Shards) fenceStorage(ctx context.Context, c *localCopy, replica base.Re
 	switch {
 	case err != nil || !held.Missing:
 		return held, err
-	case c.record.ReplicaId == uint64(replica):
+	case c.had(replica):
 		return held, errLost
 	}
 	return shard.Held{Whole: true}, nil // a new copy holds everything up to the start of the log

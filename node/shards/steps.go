@@ -62,7 +62,7 @@ func (s *Shards) follow(ctx context.Context, c *localCopy, f leadership.Facts) e
 		return err
 	}
 	c.update(func() {
-		c.started = true
+		c.started, c.creating = true, false
 		c.core.OnFollowing(f.Descriptor.ShardLeader.GetEpoch())
 		c.core.OnMember(f.Descriptor.Generation)
 	})
@@ -117,7 +117,7 @@ func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) err
 		return err
 	}
 	c.update(func() {
-		c.started = true
+		c.started, c.creating = true, false
 		if c.core.OnLeading(epoch, goal.Generation); c.core.Serves(f) {
 			c.setServing(&serving{epoch: epoch, term: f.Term})
 		}
