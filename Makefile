@@ -73,6 +73,11 @@ fuzz: ## run each fuzz target for FUZZTIME (10s)
 bench: ## compare with etcd (10 minutes; see bench/README.md)
 	cd bench && go run ./cmd/bench
 
+.PHONY: bench-shardmap
+bench-shardmap: ## routing map: 100,000 shards, 1,000 clients, and the death of a node with 1,000 leaders
+	go test ./client -run '^$$' -bench ShardMap -benchmem
+	go test ./node/e2e -v -count 1 -timeout 30m -run TestShardMapFailover -map-shards 100000 -map-watchers 1000 -map-leaders 1000
+
 .PHONY: bench-quick
 bench-quick: ## rough comparison with etcd in less than two minutes
 	cd bench && go run ./cmd/bench -quick

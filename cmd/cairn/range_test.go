@@ -8,8 +8,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/desc/desctest"
@@ -84,7 +84,7 @@ func TestRangeGolden(t *testing.T) {
 
 func TestShardGolden(t *testing.T) {
 	group := &metapb.KeyspaceRecord{Name: "orders", State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE, First: &metapb.RangeDescriptor{RangeId: 100},
-ShardGroup: &metapb.ShardGroup{Shards: 3, Acks: metapb.ShardAcks_SHARD_ACKS_MAJORITY}}
+		ShardGroup: &metapb.ShardGroup{Shards: 3, Acks: metapb.ShardAcks_SHARD_ACKS_MAJORITY}}
 	f := &shardNode{rangeNode: rangeNode{ranges: indexed(t,
 		"r100 ks100m [-∞, a) gen 5: 1@n1 2@n2 3@n3 next 4",
 		"r101 ks100m [a, b) gen 5: 1@n1 2@n2 3@n3 next 4",

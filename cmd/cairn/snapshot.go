@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -14,6 +15,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/node/maintenance"
 )
@@ -66,9 +68,26 @@ stopped node. Such a snapshot may lack the newest writes. It records how current
 		if err != nil {
 			return err
 		}
+		if !*local && *dir == "" {
+			host.warnOfShardGroups(c.Context(), e.err)
+		}
 		return out.contents(args[0], contents)
 	}
 	return c
+}
+
+// warnOfShardGroups keeps users from taking a snapshot for a backup of their database.
+func (h *hostFlag) warnOfShardGroups(ctx context.Context, w io.Writer) {
+	conn, err := h.dial()
+	if err != nil {
+		return
+	}
+	defer func() { _ = conn.Close() }()
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	if names, _ := listShardGroups(ctx, clusterpb.NewClusterClient(conn)); len(names) > 0 { // the snapshot is valid without the warning
+		fmt.Fprintf(w, "the snapshot does not contain the shard groups %s: back up your database with its own tools\n", strings.Join(names, ", "))
+	}
 }
 
 // saveSnapshot writes a snapshot to a temporary file, syncs and verifies it, and then renames it to path.

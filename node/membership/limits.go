@@ -42,6 +42,8 @@ const (
 	gossipLoadInterval = 10 * time.Second
 	// gossipSilence is how long a node may receive no gossip before it contacts the addresses in --join again: five intervals.
 	gossipSilence = 15 * time.Second
+	// maxStatusBytes limits a response to an operator's request. The status of 100,000 shards takes about 30 MB.
+	maxStatusBytes = 256 << 20
 	// gossipFrameBytes limits the entries in a frame: half a millisecond at 1 Gbit/s, which delays support messages. gossipEntryBytes limits an
 	// entry, which usually has some hundred bytes. gossipDigest limits the versions in a frame, about 15 bytes each.
 	gossipFrameBytes = 64 << 10

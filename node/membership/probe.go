@@ -24,8 +24,7 @@ func Dial(address string) (*grpc.ClientConn, error) { return DialWith(address) }
 // DialWith is like Dial, with additional options.
 func DialWith(address string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
 	return grpc.NewClient(address, append(opts, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy(),
-		// The status of many ranges is larger than gRPC's default of 4 MiB.
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(base.MaxFrameBytes)))...)
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxStatusBytes)))...)
 }
 
 // uuidLen is the length of a store's uuid in bytes.

@@ -28,7 +28,7 @@ const (
 	httpIdleTimeout   = 3 * time.Minute
 	// scrapesInFlight limits concurrent scrapes of the metrics: two Prometheus servers, and some manual requests.
 	scrapesInFlight = 4
-	// maxListedShards and maxListedEvents keep a response below base.MaxFrameBytes, even with long error texts.
+	// maxListedShards and maxListedEvents keep a response at a few MB, even with long error texts.
 	maxListedShards = 2000
 	maxListedEvents = 5000
 	// inUseRate is the number of requests per second from which a shard group counts as in use. The measured rate of a busy group falls below it about a

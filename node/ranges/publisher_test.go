@@ -1,0 +1,53 @@
+package ranges
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/node/router/routertest"
+	"github.com/cairndb/cairn/node/systable"
+)
+
+// flakyIndex counts writes, and fails the first one.
+type flakyIndex struct {
+	systable.KV
+	writes int
+}
+
+func (f *flakyIndex) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (proto.Message, error) {
+	if f.writes++; f.writes == 1 {
+		return nil, errors.New("no leader")
+	}
+	return f.KV.Write(ctx, ks, key, cmd)
+}
+
+func TestPublisherWritesOncePerIndexRange(t *testing.T) {
+	c, ks := routertest.New(t, 2, nil), base.KeyspaceID(200).AsManaged()
+	first := routertest.FirstRange(base.RangeDefault)
+	first.RangeId, first.KeyspaceId = 1000, uint64(ks)
+	shards := initialRanges(&metapb.KeyspaceRecord{Name: "orders", First: first, ShardGroup: &metapb.ShardGroup{Shards: 1000, Nodes: []uint64{1}}})
+	c.Split(base.KeyspaceMeta, string(route.DescriptorKey(shards[400])), 500)
+
+	index := &flakyIndex{KV: c.Nodes[2].Router}
+	const dropped = 1007
+	p := newPublisher(index, func(id base.RangeID) bool { return id != dropped }, slog.New(slog.DiscardHandler))
+	p.add(shards...)
+	for range 3 { // fails, succeeds, has nothing to do
+		p.flush(t.Context())
+	}
+	start, end := route.IndexSpan(ks, nil)
+	resp, err := index.Range(c.Context(), base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, CountOnly: true})
+	if err != nil || resp.Count != 999 || index.writes != 3 {
+		t.Errorf("got %d entries after %d writes, error %v; want 999 after one failed and two successful writes", resp.GetCount(), index.writes, err)
+	}
+}
