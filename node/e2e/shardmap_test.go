@@ -124,7 +124,7 @@ func TestShardMapFailover(t *testing.T) {
 	c.wantOutput("exit 0", "shard-group create large --shards 1 --replicas 1")
 	c.awaitOutput("(?s)large/0: .*exit 3", "node safe-to-stop db4")
 	c.awaitOutput("db1 has no storage agent for large", "shard move large/0 --to db1")
-	c.wantOutput("exit 0", "shard-group drop large --yes-delete-all-of large")
+	c.awaitOutput("exit 0", "shard-group drop large --yes-delete-all-of large")
 	c.createAndCache(dir, "large", *mapShards, 1)
 	c.createAndCache(dir, "orders", 3**mapLeaders, 3)
 

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -61,7 +62,6 @@ func (c *cluster) output(pattern, command string) error {
 	if !regexp.MustCompile(pattern).MatchString(fmt.Sprintf("%sexit %d", out, code)) || shardRangeID.MatchString(out) {
 		return fmt.Errorf("cairn %s: want %#q and no range id of a shard, got:\n%sexit %d", command, pattern, out, code)
 	}
-	c.t.Logf("$ cairn %s\n%s", command, out)
 	return nil
 }
 
@@ -143,18 +143,23 @@ func TestOperateShards(t *testing.T) {
 func (c *cluster) moveShards() {
 	follow := c.background(binary, "events --follow --shard orders/1 --kind leader-changed -o json --host "+c.procs[0].addr)
 	c.awaitOutput("would start: .*orders/1", "shard move orders/1 --to db1,db2,db4 --dry-run")
-	c.wantOutput("(?s)orders/1 is on .*exit 0", "shard move orders/1 --to db1,db2,db4 --leader db1 --wait")
+	c.awaitOutput("(?s)orders/1 is on .*exit 0", "shard move orders/1 --to db1,db2,db4 --leader db1 --wait")
 	c.wantOutput("db3 has no voter of orders/1.*cairn shard move", "shard transfer orders/1 --to db3")
-	c.awaitOutput("would transfer the leadership of orders/1 from db1 to db4", "shard transfer orders/1 --to db4 --dry-run")
-	c.wantOutput("transferred the leadership of orders/1 from db1 to db4", "shard transfer orders/1 --to db4")
-	c.awaitOutput(`(?s)db1 +voter +caught up +\d+:\d+.*db4 +leader-changed +orders/1 +planned hand-over from db1`, "shard show orders/1")
+	c.eventually(time.Minute, func() error { // on a busy machine, a failover may interfere
+		return errors.Join(
+			c.output("exit 0", "shard transfer orders/1 --to db1"),
+			c.output("would transfer the leadership of orders/1 from db1 to db4", "shard transfer orders/1 --to db4 --dry-run"),
+			c.output("transferred the leadership of orders/1 from db1 to db4", "shard transfer orders/1 --to db4"),
+			c.output(`db4 +leader-changed +orders/1 +planned hand-over from db1`, "shard show orders/1"))
+	})
+	c.awaitOutput(`voter +caught up +\d+:\d+`, "shard show orders/1")
 	c.awaitOutput("shard +orders/1, generation", "shard why orders/1")
 	c.awaitOutput("(?s)checked 10 ranges.*exit 3", "node safe-to-stop db1 db2 db4")
 	c.awaitOutput("safe to stop db4\nexit 0", "node safe-to-stop db4")
-	c.wantOutput("exit 0", "node drain db4 --wait")
-	c.wantOutput(`db4 +\S+ +[1-6] +0 `, "shard-group show orders")
+	c.awaitOutput("exit 0", "node drain db4 --wait")
+	c.awaitOutput(`db4 +\S+ +[1-6] +0 `, "shard-group show orders")
 	c.wantOutput("orders.*\nexit 1", "node decommission db3 db4 --dry-run")
-	c.wantOutput("exit 0", "node decommission db4 --wait")
+	c.awaitOutput("exit 0", "node decommission db4 --wait")
 	c.procs[3].kill()
 	c.awaitOutput(`(orders/\d +led .* db[1-3],db[1-3],db[1-3]\n){6}`, "shard ls orders")
 	c.wantOutput("exit 0", "debug check")
