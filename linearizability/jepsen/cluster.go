@@ -39,7 +39,7 @@ type Cluster struct {
 	logger      *slog.Logger
 	splits      splitState
 	group       *shardGroup   // nil without a database
-	sockets     string        // directory of the agents' sockets
+	sockets     string        // directory with short links to the nodes' directories
 	spare       *Node         // joins only in the nemesis join-one
 	concurrent  atomic.Bool   // concurrent nemeses are active
 	appKeyspace atomic.Uint64 // keyspace of application clients; 0 if not created yet

@@ -67,6 +67,9 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	}
 	for i, n := range c.allNodes() {
 		c.addDatabase(n, cfg.Database, binary, addresses[i])
+		if err := os.Symlink(n.Dir, filepath.Join(c.sockets, n.Name)); err != nil { // the files beside the socket belong to the machine
+			return err
+		}
 	}
 	return nil
 }
@@ -80,7 +83,7 @@ func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 		n.args = append(serve, "--cairn", n.ClientAddr, "--join", strings.Join(endpoints(c), ","), "--locality", "zone="+zone(n.Index), "--unsafe-testing")
 		return
 	}
-	socket := filepath.Join(c.sockets, n.Name)
+	socket := filepath.Join(c.sockets, n.Name, "agent.sock")
 	n.args[slices.Index(n.args, n.Dir)] = filepath.Join(n.Dir, "cairn")
 	n.args = append(n.args, "--agent", fmt.Sprintf("group=%s,socket=%s,endpoint=%s", groupName, socket, endpoint))
 	n.agent = &Node{Name: n.Name + "-agent", Log: n.Dir + "-agent.log", binary: binary, args: append(serve, "--socket", socket), enter: n.enter}
