@@ -2,8 +2,10 @@ package shardkv_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"net"
 	"os"
 	"path/filepath"
@@ -152,8 +154,9 @@ func replicated(ctx context.Context, address string, voters int) bool {
 	return true
 }
 
+// freeAddress returns a free port of a random loopback address, so that no other test takes it while a process restarts.
 func freeAddress(t *testing.T) string {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", fmt.Sprintf("127.1.%d.%d:0", rand.IntN(256), 1+rand.IntN(254)))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -167,7 +170,11 @@ const testKeys = 100
 func write(t *testing.T, ctx context.Context, kv *shardkv.Client, round int) {
 	t.Helper()
 	for i := range testKeys {
-		if err := kv.Put(ctx, fmt.Sprint("key", i), fmt.Appendf(nil, "%d/%d", round, i)); err != nil {
+		err := shardkv.ErrUnknown
+		for errors.Is(err, shardkv.ErrUnknown) { // a leader may lose its lease on a busy machine
+			err = kv.Put(ctx, fmt.Sprint("key", i), fmt.Appendf(nil, "%d/%d", round, i))
+		}
+		if err != nil {
 			t.Fatalf("round %d, key%d: %v", round, i, err)
 		}
 	}
@@ -270,35 +277,47 @@ func TestShardsFollowNodes(t *testing.T) {
 	})
 }
 
-// TestShardsOutliveIndex stops three of five nodes. Cairn's own ranges then have no majority, but each shard with copies on both other nodes has one, and serves.
+// TestShardsOutliveIndex stops all of five nodes except two that hold a shard. Cairn's own ranges lose their majority, but the shard serves. The nemesis
+// lose-index of the process harness does this with kills, and for a minute.
 func TestShardsOutliveIndex(t *testing.T) {
-	ps, kv, m := startDatabase(t, 5, 10)
+	ps, kv, m := startDatabase(t, 5, 1)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 	write(t, ctx, kv, 0)
-	var served []int
-	for i := range testKeys {
-		held := 0
-		for _, c := range m.Route(client.ShardOf(fmt.Sprint("key", i), m.Len())).Copies {
-			if c.Endpoint == ps[3].endpoint || c.Endpoint == ps[4].endpoint {
-				held++
-			}
+	conn, err := grpc.NewClient(ps[0].cairn, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	cluster := clusterpb.NewClusterClient(conn)
+	await(t, ctx, "the index to have five voters", func() bool {
+		all, err := cluster.ListRanges(ctx, &clusterpb.ListRangesRequest{})
+		return err == nil && slices.ContainsFunc(all.Ranges, func(r *clusterpb.IndexedRange) bool { return r.Keyspace == "meta" && hasVoters(r.Descriptor_, 5) })
+	})
+	var paused *metapb.RangeDescriptor
+	await(t, ctx, "the shard to pause between two moves", func() bool {
+		resp, err := cluster.ChangeShard(ctx, &clusterpb.ChangeShardRequest{Group: "orders", Paused: new(true)})
+		if paused = resp.GetDescriptor_(); err != nil || !hasVoters(paused, 3) {
+			_, _ = cluster.ChangeShard(ctx, &clusterpb.ChangeShardRequest{Group: "orders", Paused: new(false)}) // the next attempt repeats it
+			return false
 		}
-		if held == 2 {
-			served = append(served, i)
+		return true
+	})
+	await(t, ctx, "the map to show its copies", func() bool {
+		r := m.Route(0)
+		return r.Generation >= paused.Generation && r.Copies[0].Endpoint != "" && r.Copies[1].Endpoint != ""
+	})
+	kept := m.Route(0).Copies
+	for _, p := range ps {
+		if p.endpoint != kept[0].Endpoint && p.endpoint != kept[1].Endpoint {
+			p.stop(t)
 		}
 	}
-	if len(served) == 0 {
-		t.Fatal("no shard has copies on both nodes")
-	}
-	for _, p := range ps[:3] {
-		p.stop(t)
-	}
-	for range 3 {
-		for _, i := range served {
-			if err := kv.Put(ctx, fmt.Sprint("key", i), []byte("without the index")); err != nil {
-				t.Fatalf("key%d: %v", i, err)
-			}
-		}
-	}
+	read(t, ctx, kv, 0)
+	write(t, ctx, kv, 1)
+}
+
+// hasVoters reports whether a range has n voters, and no other replicas.
+func hasVoters(d *metapb.RangeDescriptor, n int) bool {
+	return len(d.GetReplicas()) == n && !slices.ContainsFunc(d.Replicas, func(r *metapb.Replica) bool { return r.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER })
 }

@@ -90,7 +90,7 @@ func (d *DB) Confirm(ctx context.Context, c shard.Copy) error {
 func (d *DB) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
 	r := d.lock(id, false)
 	defer r.mu.Unlock()
-	if !r.leadsAt(uint64(e)) {
+	if !r.leadsAt(uint64(e)) || ctx.Err() != nil { // a cancelled call may arrive after the next Lead
 		return shard.Position{}, errNotLeader
 	}
 	r.leader.open = false

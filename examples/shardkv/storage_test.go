@@ -196,6 +196,17 @@ func TestFencedFollowerFallsBehindAndConfirmCommits(t *testing.T) {
 	c.wantKeys()
 }
 
+func TestLateYieldDoesNotStopLeader(t *testing.T) {
+	c := newCopies(t)
+	c.elect(0, 1)
+	cancelled, cancel := context.WithCancel(c.ctx)
+	cancel()
+	if _, err := c.leader.Yield(cancelled, 0, 1, c.goal.Members[1]); err == nil {
+		t.Error("a cancelled Yield succeeded")
+	}
+	c.put("a", "")
+}
+
 func TestDroppedCopyStaysEmpty(t *testing.T) {
 	dir := t.TempDir()
 	c := newCopies(t)
