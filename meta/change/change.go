@@ -147,7 +147,7 @@ func (s *state) promote() (Step, bool) {
 			continue
 		}
 		if out := s.leaving(); out != nil && (!s.alive(out) || s.voters() >= len(s.g.Voters)) {
-			return propose("replace the voter on %s with the one on %s", node(r), node(out))(desc.BeginSwap(s.d, id(r), id(out))), true
+			return propose("replace the voter on %s with the one on %s", node(out), node(r))(desc.BeginSwap(s.d, id(r), id(out))), true
 		}
 		return propose("promote the learner on %s", node(r))(desc.Promote(s.d, id(r))), true
 	}
