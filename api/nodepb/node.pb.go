@@ -29,6 +29,7 @@ const (
 type CreateReplicasRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace      *metapb.KeyspaceRecord `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	FirstShard    uint32                 `protobuf:"varint,2,opt,name=first_shard,json=firstShard,proto3" json:"first_shard,omitempty"` // of a shard group: create up to 1,000 shards, starting with this one
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -68,6 +69,13 @@ func (x *CreateReplicasRequest) GetKeyspace() *metapb.KeyspaceRecord {
 		return x.Keyspace
 	}
 	return nil
+}
+
+func (x *CreateReplicasRequest) GetFirstShard() uint32 {
+	if x != nil {
+		return x.FirstShard
+	}
+	return 0
 }
 
 type CreateReplicasResponse struct {
@@ -642,9 +650,11 @@ var File_api_nodepb_node_proto protoreflect.FileDescriptor
 
 const file_api_nodepb_node_proto_rawDesc = "" +
 	"\n" +
-	"\x15api/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1bapi/archivepb/archive.proto\x1a\x15api/metapb/meta.proto\x1a\x17api/rangepb/range.proto\"R\n" +
+	"\x15api/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1bapi/archivepb/archive.proto\x1a\x15api/metapb/meta.proto\x1a\x17api/rangepb/range.proto\"s\n" +
 	"\x15CreateReplicasRequest\x129\n" +
-	"\bkeyspace\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\bkeyspace\"\x18\n" +
+	"\bkeyspace\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\bkeyspace\x12\x1f\n" +
+	"\vfirst_shard\x18\x02 \x01(\rR\n" +
+	"firstShard\"\x18\n" +
 	"\x16CreateReplicasResponse\"V\n" +
 	"\x14RemoveReplicaRequest\x12>\n" +
 	"\n" +

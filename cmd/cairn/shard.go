@@ -16,6 +16,9 @@ import (
 // groupTimeout limits commands that take time for each shard of a group, of which there may be 100,000.
 const groupTimeout = 15 * time.Minute
 
+// manyShards is the size above which the creation of a group takes a noticeable time.
+const manyShards = 2000
+
 // newShardGroup returns the commands for shard groups.
 func newShardGroup(e env) *cobra.Command {
 	c := &cobra.Command{
@@ -66,6 +69,10 @@ is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 		}
 		if err := joinUsageErrors(problems...); err != nil {
 			return err
+		}
+		if *shards > manyShards && !*dry {
+			fmt.Fprintf(e.err, "this may take minutes: see the progress with cairn shard-group show %s\n", args[0])
+			ctx = context.WithValue(ctx, noNotice{}, true) // it would report the new shards as leaderless
 		}
 		resp, err := cl.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: args[0], ShardGroup: group, Placement: p.Placement, DryRun: *dry})
 		if err != nil {

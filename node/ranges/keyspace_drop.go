@@ -52,9 +52,11 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 			return len(gone), err
 		}
 	}
-	for _, d := range initialRanges(rec.KeyspaceRecord) {
-		if !gone[d.RangeId] { // never published, or deleted by an earlier attempt
-			m.endReplicas(ctx, d)
+	for first := 0; first < rangeCount(rec.KeyspaceRecord); first += createPage {
+		for _, d := range initialRanges(rec.KeyspaceRecord, first) {
+			if !gone[d.RangeId] { // never published, or deleted by an earlier attempt
+				m.endReplicas(ctx, d)
+			}
 		}
 	}
 	if _, err := m.write(ctx, name, rec.revision, nil); err != nil {

@@ -29,8 +29,8 @@ import (
 // Cluster is the cluster as Keyspaces see it. It returns the errors of internal/base.
 type Cluster interface {
 	systable.KV
-	// CreateReplicas creates a node's replicas of a new keyspace. RemoveReplica deletes a node's replica of a dropped range. Both are idempotent.
-	CreateReplicas(ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord) error
+	// CreateReplicas creates a node's replicas of initialRanges. RemoveReplica deletes a node's replica of a dropped range. Both are idempotent.
+	CreateReplicas(ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int) error
 	RemoveReplica(ctx context.Context, node base.NodeID, d *metapb.RangeDescriptor) error
 	// Descriptor returns the range that holds key, from a replica that has applied all committed entries.
 	Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error)
@@ -86,11 +86,13 @@ func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceReq
 	if err != nil || req.DryRun {
 		return nil, err
 	}
-	if err := m.placeReplicas(ctx, rec.KeyspaceRecord); err != nil {
-		return nil, err
-	}
-	if err := m.awaitRanges(ctx, rec.KeyspaceRecord); err != nil {
-		return nil, err
+	for first := 0; first < rangeCount(rec.KeyspaceRecord); first += createPage {
+		if err := m.placeReplicas(ctx, rec.KeyspaceRecord, first); err != nil {
+			return nil, err
+		}
+		if err := m.awaitRanges(ctx, rec.KeyspaceRecord, first); err != nil {
+			return nil, err
+		}
 	}
 	active := proto.CloneOf(rec.KeyspaceRecord)
 	active.State = metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE
@@ -215,23 +217,24 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 	return &stored{KeyspaceRecord: rec}, nil
 }
 
-// initialRanges returns the first descriptors of a keyspace. Every node derives the same ones. The copies of shards rotate over the nodes, so that all nodes
-// get the same number, and each pair of nodes shares some.
-func initialRanges(rec *metapb.KeyspaceRecord) []*metapb.RangeDescriptor {
+func rangeCount(rec *metapb.KeyspaceRecord) int { return max(1, int(rec.ShardGroup.GetShards())) }
+
+// initialRanges returns up to createPage initial descriptors of a keyspace, starting with shard first. Every node derives the same ones. The copies of shards
+// rotate over the nodes, so that all nodes get the same number, and each pair of nodes shares some.
+func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDescriptor) {
 	g := rec.ShardGroup
 	if g == nil {
 		return []*metapb.RangeDescriptor{rec.First}
 	}
-	out := make([]*metapb.RangeDescriptor, g.Shards)
 	n := len(g.Nodes)
-	for i := range out {
+	for i := first; i < min(first+createPage, rangeCount(rec)); i++ {
 		d := proto.CloneOf(rec.First)
 		d.RangeId += uint64(i)
 		d.Shard = &metapb.ShardSettings{Group: rec.Name, Acks: g.Acks, Election: g.Election}
 		if i > 0 {
 			d.Start = desc.ShardKey(uint32(i))
 		}
-		if i+1 < len(out) {
+		if i+1 < rangeCount(rec) {
 			d.End = desc.ShardKey(uint32(i + 1))
 		}
 		stride := 1
@@ -248,15 +251,15 @@ func initialRanges(rec *metapb.KeyspaceRecord) []*metapb.RangeDescriptor {
 			taken[r.NodeId] = true
 			at = (at + stride) % n
 		}
-		out[i] = d
+		out = append(out, d)
 	}
 	return out
 }
 
 // placeReplicas creates the first replicas of a keyspace. A majority of each range suffices, since its leader brings the others up to date. Nodes that
 // cannot be reached, because they have just joined, are asked again.
-func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecord) error {
-	ranges := initialRanges(rec)
+func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecord, first int) error {
+	ranges := initialRanges(rec, first)
 	left := map[base.NodeID]error{}
 	for _, d := range ranges {
 		for _, r := range d.Replicas {
@@ -265,7 +268,7 @@ func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecor
 	}
 	for {
 		nodes := slices.Sorted(maps.Keys(left))
-		results := inParallel(nodes, func(n base.NodeID) error { return m.cfg.Cluster.CreateReplicas(ctx, n, rec) })
+		results := inParallel(nodes, func(n base.NodeID) error { return m.cfg.Cluster.CreateReplicas(ctx, n, rec, first) })
 		clear(left)
 		for i, err := range results {
 			if err != nil {
@@ -277,7 +280,8 @@ func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecor
 		}
 		errs := errors.Join(results...)
 		var notLeader *base.NotLeader
-		if !errors.As(errs, &notLeader) || pause(ctx) != nil {
+		timedOut := status.Code(errs) == codes.DeadlineExceeded || errors.Is(errs, context.DeadlineExceeded)
+		if !errors.As(errs, &notLeader) && !timedOut || pause(ctx) != nil {
 			return errs
 		}
 	}
@@ -293,23 +297,22 @@ func lacksMajority(d *metapb.RangeDescriptor, failed map[base.NodeID]error) bool
 	return done <= len(d.Replicas)/2
 }
 
-// awaitRanges returns when all ranges of a new keyspace have a leader and are indexed.
-func (m *Keyspaces) awaitRanges(ctx context.Context, rec *metapb.KeyspaceRecord) error {
+// awaitRanges returns when the initialRanges have a leader and are indexed.
+func (m *Keyspaces) awaitRanges(ctx context.Context, rec *metapb.KeyspaceRecord, first int) error {
 	ks := base.KeyspaceID(rec.KeyspaceId)
 	if rec.ShardGroup == nil {
 		_, err := m.cfg.Cluster.Range(ctx, ks, &pb.RangeRequest{Key: []byte{0}, KeysOnly: true}) // a response proves both
 		return err
 	}
-	start, end := route.IndexSpan(ks, nil)
+	page := initialRanges(rec, first)
+	start, end := route.DescriptorKey(page[0]), append(route.DescriptorKey(page[len(page)-1]), 0)
 	for {
 		resp, err := m.cfg.Cluster.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end, CountOnly: true})
-		if err != nil || resp.Count >= int64(rec.ShardGroup.Shards) {
+		if err != nil || resp.Count >= int64(len(page)) {
 			return err
 		}
-		for range 1 + resp.Count/countedPerPause {
-			if err := pause(ctx); err != nil {
-				return err
-			}
+		if err := pause(ctx); err != nil {
+			return err
 		}
 	}
 }

@@ -111,12 +111,12 @@ func (f *fakeCluster) Write(_ context.Context, ks base.KeyspaceID, _ []byte, cmd
 }
 
 // CreateReplicas implements Cluster. It also publishes the ranges, as their leaders would.
-func (f *fakeCluster) CreateReplicas(_ context.Context, node base.NodeID, rec *metapb.KeyspaceRecord) error {
+func (f *fakeCluster) CreateReplicas(_ context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int) error {
 	if err := f.step(); err != nil {
 		return err
 	}
 	defer f.mu.Unlock()
-	for _, d := range initialRanges(rec) {
+	for _, d := range initialRanges(rec, first) {
 		if desc.ReplicaOn(d, node) == nil {
 			continue
 		}
@@ -338,7 +338,7 @@ func TestShardGroupIsSpread(t *testing.T) {
 	}
 	copies, pairs := map[uint64]int{}, map[[2]uint64]int{}
 	var end []byte
-	for _, d := range initialRanges(rec) {
+	for _, d := range initialRanges(rec, 0) {
 		must(t, desc.Validate(d))
 		if !slices.Equal(d.Start, end) {
 			t.Errorf("%s: starts at %x, want %x", desc.Format(d), d.Start, end)
@@ -374,6 +374,23 @@ func TestShardGroupIsSpread(t *testing.T) {
 	} {
 		if _, err := f.keyspaces(5).Create(ctx, req); status.Code(err) != codes.InvalidArgument {
 			t.Errorf("Create(%v): got error %v, want %s", req, err, codes.InvalidArgument)
+		}
+	}
+}
+
+func TestLargeShardGroupIsCreatedInPages(t *testing.T) {
+	const shards = 2*createPage + 1
+	m := newFakeCluster().keyspaces(3)
+	rec, err := m.Create(t.Context(), &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: shards}})
+	must(t, err)
+	all, err := m.Ranges(t.Context(), "orders")
+	must(t, err)
+	if page := len(initialRanges(rec, 0)); len(all) != shards || page != createPage {
+		t.Fatalf("got %d shards in pages of %d, want %d in pages of %d", len(all), page, shards, createPage)
+	}
+	for i, r := range all {
+		if d, next := r.Descriptor_, all[(i+1)%shards].Descriptor_; d.RangeId != rec.First.RangeId+uint64(i) || !slices.Equal(d.End, next.Start) {
+			t.Fatalf("shard %d: got %s before %s, want consecutive ids and spans", i, desc.Format(d), desc.Format(next))
 		}
 	}
 }

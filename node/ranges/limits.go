@@ -43,7 +43,7 @@ const (
 	// within seconds that a replica has caught up, and 10,000 ranges with an unavailable replica cost 100 checks per second.
 	laggingInterval = 2 * time.Second
 	laggingLooks    = 200
-	// maxShards limits the shards of a group, whose descriptors are created in one step and read as a whole: 20 MB.
+	// maxShards limits the shards of a group, whose descriptors some commands read as a whole: 20 MB.
 	maxShards = 100_000
 	// publishBatch limits the descriptors in one write to the index: about 100 KB.
 	publishBatch = 1000
@@ -51,8 +51,9 @@ const (
 	// and a failover in large batches. Clients need not wait that long: the copies redirect them.
 	publishPause    = 10 * time.Millisecond
 	maxPublishPause = 100 * time.Millisecond
-	// countedPerPause is the number of index entries that the creator of a shard group counts per base.RetryMin, so that polling takes little CPU time.
-	countedPerPause = 500
+	// createPage is the number of shards that are created together (see nodepb.CreateReplicasRequest). It keeps each call far below base.RequestTimeout, and
+	// limits the concurrent elections.
+	createPage = 1000
 	// createsAtOnce limits the replicas of a keyspace that a node creates or drops at once. They share syncs.
 	createsAtOnce = 64
 	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was removed: ten election

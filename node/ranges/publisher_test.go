@@ -35,7 +35,7 @@ func TestPublisherWritesOncePerIndexRange(t *testing.T) {
 	c, ks := routertest.New(t, 2, nil), base.KeyspaceID(200).AsManaged()
 	first := routertest.FirstRange(base.RangeDefault)
 	first.RangeId, first.KeyspaceId = 1000, uint64(ks)
-	shards := initialRanges(&metapb.KeyspaceRecord{Name: "orders", First: first, ShardGroup: &metapb.ShardGroup{Shards: 1000, Nodes: []uint64{1}}})
+	shards := initialRanges(&metapb.KeyspaceRecord{Name: "orders", First: first, ShardGroup: &metapb.ShardGroup{Shards: 1000, Nodes: []uint64{1}}}, 0)
 	c.Split(base.KeyspaceMeta, string(route.DescriptorKey(shards[400])), 500)
 
 	index := &flakyIndex{KV: c.Nodes[2].Router}

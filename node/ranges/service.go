@@ -25,7 +25,7 @@ func (c *Controller) CreateReplicas(ctx context.Context, req *nodepb.CreateRepli
 	}
 	var all errgroup.Group
 	all.SetLimit(createsAtOnce)
-	for _, d := range initialRanges(req.Keyspace) {
+	for _, d := range initialRanges(req.Keyspace, int(req.FirstShard)) {
 		if desc.ReplicaOn(d, c.cfg.Node) != nil {
 			all.Go(func() error { return c.store.CreateReplica(d) })
 		}
