@@ -1,0 +1,175 @@
+package contract_test
+
+import (
+	"context"
+	"errors"
+	"net"
+	"path/filepath"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/examples/shardkv"
+	"github.com/cairndb/cairn/shard"
+)
+
+// faulty is the sample database with faults in front of it.
+type faulty struct {
+	*shardkv.DB
+
+	mu sync.Mutex
+	faults
+}
+
+type faults struct {
+	before  func(ctx context.Context, call string) error
+	lie     func(*shard.Held)
+	report  func(*shard.Status)
+	latency time.Duration
+
+	// What Cairn did.
+	latest   shard.Copy
+	limit    int64
+	readings int // of the latency
+}
+
+// with changes the faults if change is not nil, and returns them.
+func (f *faulty) with(change func(*faults)) faults {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if change != nil {
+		change(&f.faults)
+	}
+	return f.faults
+}
+
+func (f *faulty) call(ctx context.Context, name string, do func() error) error {
+	if before := f.with(nil).before; before != nil {
+		if err := before(ctx, name); err != nil {
+			return err
+		}
+	}
+	return do()
+}
+
+// fail makes one kind of call fail.
+func (f *faulty) fail(name, reason string) {
+	f.with(func(f *faults) {
+		f.before = func(_ context.Context, call string) error {
+			if call == name {
+				return errors.New(reason)
+			}
+			return nil
+		}
+	})
+}
+
+func (f *faulty) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (held shard.Held, err error) {
+	err = f.call(ctx, "Fence", func() error { held, err = f.DB.Fence(ctx, id, e); return err })
+	if lie := f.with(nil).lie; lie != nil {
+		lie(&held)
+	}
+	return held, err
+}
+
+func (f *faulty) Follow(ctx context.Context, c shard.Copy) error {
+	f.with(func(f *faults) { f.latest = c })
+	return f.call(ctx, "Follow", func() error { return f.DB.Follow(ctx, c) })
+}
+
+func (f *faulty) Lead(ctx context.Context, c shard.Copy) error {
+	f.with(func(f *faults) { f.latest = c })
+	return f.call(ctx, "Lead", func() error { return f.DB.Lead(ctx, c) })
+}
+
+func (f *faulty) Drop(ctx context.Context, id shard.ID) error {
+	return f.call(ctx, "Drop", func() error { return f.DB.Drop(ctx, id) })
+}
+
+func (f *faulty) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, error) {
+	all, err := f.DB.Status(ctx, ids...)
+	if report := f.with(nil).report; report != nil {
+		for i := range all {
+			report(&all[i])
+		}
+	}
+	return all, err
+}
+
+func (f *faulty) Latency(context.Context) (time.Duration, error) {
+	return f.with(func(f *faults) { f.readings++ }).latency, nil
+}
+
+func (f *faulty) LimitCopying(_ context.Context, limit int64) error {
+	f.with(func(f *faults) { f.limit = limit })
+	return nil
+}
+
+// database is a cluster of faulty storages.
+type database struct {
+	*cluster
+	on map[*node]*faulty
+}
+
+func startDatabase(t *testing.T, size int) *database {
+	d := &database{on: map[*node]*faulty{}}
+	d.cluster = newCluster(t, size, func(n *node) (shard.Storage, func()) {
+		db, err := shardkv.Open(filepath.Join(n.dir, "data"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		l, err := net.Listen("tcp", n.endpoint)
+		if err != nil {
+			t.Fatal(err)
+		}
+		go db.Serve(l)
+		d.on[n] = &faulty{DB: db}
+		return d.on[n], func() { _ = db.Close() }
+	})
+	return d
+}
+
+// newDatabase returns a database whose only key has the value "first".
+func newDatabase(t *testing.T, size int, g *metapb.ShardGroup) *database {
+	d := startDatabase(t, size)
+	d.create(g)
+	d.use(func(kv *shardkv.Client) {
+		d.await("a write succeeds", func() bool { return kv.Put(d.ctx, "key", []byte("first")) == nil })
+	})
+	d.awaitReplicated()
+	return d
+}
+
+func (d *database) use(f func(*shardkv.Client)) {
+	d.t.Helper()
+	routes, err := d.client.ShardMap(d.ctx, group, "")
+	d.check(err)
+	defer routes.Close()
+	kv := shardkv.NewClient(routes)
+	defer kv.Close()
+	f(kv)
+}
+
+func (d *database) expect(want string) {
+	d.t.Helper()
+	d.use(func(kv *shardkv.Client) {
+		d.t.Helper()
+		if got, _, err := kv.Get(d.ctx, "key"); err != nil || string(got) != want {
+			d.t.Fatalf("got %q and error %v, want %q", got, err, want)
+		}
+	})
+}
+
+// expectNoLeader checks that no copy serves for several times the duration of a failover.
+func (d *database) expectNoLeader() {
+	d.t.Helper()
+	d.use(func(kv *shardkv.Client) {
+		d.t.Helper()
+		ctx, cancel := context.WithTimeout(d.ctx, 2*time.Second)
+		defer cancel()
+		if got, _, err := kv.Get(ctx, "key"); err == nil {
+			d.t.Fatalf("got %q, want no answer", got)
+		}
+	})
+}

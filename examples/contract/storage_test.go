@@ -1,0 +1,238 @@
+package contract_test
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/shard"
+)
+
+func TestBrokenSuccessorDoesNotLead(t *testing.T) {
+	t.Parallel()
+	for name, breakIt := range map[string]func(*faulty){
+		"cannot fence": func(f *faulty) { f.fail("Fence", "disk full") },
+		"cannot lead":  func(f *faulty) { f.fail("Lead", "disk full") },
+		"never answers": func(f *faulty) {
+			f.with(func(f *faults) {
+				f.before = func(ctx context.Context, _ string) error { <-ctx.Done(); return ctx.Err() }
+			})
+		},
+		"lies": func(f *faulty) { f.with(func(f *faults) { f.lie = func(h *shard.Held) { h.Position.Epoch += 1000 } }) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			d := newDatabase(t, 3, &metapb.ShardGroup{})
+			before := d.shard()
+			_, followers, _ := d.roles()
+			broken := followers[0]
+			breakIt(d.on[broken])
+			ctx, cancel := context.WithCancel(d.ctx)
+			defer cancel()
+			go d.admin().TransferRange(ctx, &clusterpb.TransferRangeRequest{RangeId: before.RangeId, ToNode: broken.id})
+			d.await("another copy leads at a later epoch", func() bool {
+				l := d.shard().ShardLeader
+				return l.Epoch > before.ShardLeader.Epoch && l.NodeId != broken.id
+			})
+			cancel()
+			d.expect("first")
+		})
+	}
+}
+
+// If both followers counted as lost after their first Follow failed, no later leader could be chosen.
+func TestCopyThatWasNeverCreatedIsNotLost(t *testing.T) {
+	d := startDatabase(t, 3)
+	var failed atomic.Int32
+	for _, f := range d.on {
+		first := sync.OnceFunc(func() { failed.Add(1) })
+		f.with(func(f *faults) {
+			f.before = func(_ context.Context, call string) error {
+				if call != "Follow" {
+					return nil
+				}
+				first()
+				return errors.New("not now")
+			}
+		})
+	}
+	d.create(&metapb.ShardGroup{})
+	d.await("both followers have failed", func() bool { return failed.Load() >= 2 })
+	leader, _, _ := d.roles()
+	d.kill(leader)
+	for _, f := range d.on {
+		f.with(func(f *faults) { f.before = nil })
+	}
+	d.expect("")
+}
+
+func TestFailedLeaderGivesUpItsEpoch(t *testing.T) {
+	d := newDatabase(t, 3, &metapb.ShardGroup{})
+	leader, _, _ := d.roles()
+	led := d.on[leader].with(func(f *faults) { f.report = func(s *shard.Status) { s.Failure = "server crashed" } }).latest
+	led.Notify()
+	d.awaitEvent(eventpb.Kind_KIND_REFUSED, "server crashed")
+	d.await("another copy leads", func() bool { return d.shard().ShardLeader.NodeId != leader.id })
+	if led.Leads != nil && led.Leads() {
+		t.Error("the failed copy may still serve")
+	}
+	d.expect("first")
+}
+
+func TestRefusedCopyGoesElsewhere(t *testing.T) {
+	d := newDatabase(t, 5, &metapb.ShardGroup{})
+	_, _, spares := d.roles()
+	var refuser atomic.Pointer[node] // the planner's first choice
+	for _, n := range spares {
+		d.on[n].with(func(f *faults) {
+			f.before = func(_ context.Context, call string) error {
+				if refuser.CompareAndSwap(nil, n); call == "Follow" && refuser.Load() == n {
+					return errors.New("tablespace is missing")
+				}
+				return nil
+			}
+		})
+	}
+	_, err := d.admin().SetPolicy(d.ctx, &clusterpb.SetPolicyRequest{
+		Keyspace: group, Policy: &metapb.PolicyRecord{Generation: 1, Placement: &metapb.PlacementPolicy{Replicas: 4}},
+	})
+	d.check(err)
+	d.awaitEvent(eventpb.Kind_KIND_REFUSED, "tablespace is missing")
+	d.awaitSpares(refuser.Load())
+	d.awaitWhy("refused the copy: tablespace is missing")
+	d.expect("first")
+}
+
+func TestCopyingShowsProgressAndPausesForSlowClients(t *testing.T) {
+	d := newDatabase(t, 4, &metapb.ShardGroup{})
+	leader, followers, spares := d.roles()
+	for _, f := range d.on {
+		f.with(func(f *faults) {
+			f.latency = time.Millisecond
+			f.report = func(s *shard.Status) {
+				s.Bytes = 100 << 20
+				for i, other := range s.Followers {
+					if other.Replica > 3 {
+						s.Followers[i].CaughtUp, s.Followers[i].BytesLeft = false, 30<<20
+					}
+				}
+			}
+		})
+	}
+	source := d.on[leader]
+	inUseUntil := func(condition string, holds func(faults) bool) {
+		t.Helper()
+		d.await(condition, func() bool { d.expect("first"); return holds(source.with(nil)) })
+	}
+	d.move(leader, followers[0], spares[0])
+	d.awaitWhy("sent 70 of 100 MiB")
+	source.with(func(f *faults) { f.readings = 0 })
+	inUseUntil("the normal latency is known", func(f faults) bool { return f.readings > 0 && f.limit > 0 })
+	source.with(func(f *faults) { f.latency = time.Second })
+	inUseUntil("copying pauses", func(f faults) bool { return f.limit == 0 })
+	source.with(func(f *faults) { f.latency = time.Millisecond })
+	inUseUntil("copying resumes", func(f faults) bool { return f.limit > 0 })
+	for _, f := range d.on {
+		f.with(func(f *faults) { f.report = nil })
+	}
+	d.awaitSpares(followers[1])
+	d.awaitEvent(eventpb.Kind_KIND_COPY_DELETED, "")
+}
+
+func TestPausedShardKeepsItsLeader(t *testing.T) {
+	d := newDatabase(t, 3, &metapb.ShardGroup{})
+	pause := func(paused bool) {
+		d.await("the setting is changed", func() bool {
+			_, err := d.admin().ChangeShard(d.ctx, &clusterpb.ChangeShardRequest{Group: group, Paused: &paused})
+			return err == nil
+		})
+	}
+	pause(true)
+	d.awaitWhy("the shard is paused")
+	leader, _, _ := d.roles()
+	d.kill(leader)
+	d.expectNoLeader()
+	d.start(leader)
+	d.expect("first")
+	if got, _, _ := d.roles(); got != leader {
+		t.Errorf("got leader %d, want %d", got.id, leader.id)
+	}
+	d.kill(leader)
+	pause(false)
+	d.expect("first")
+}
+
+func TestLostMajorityWaitsForOperator(t *testing.T) {
+	d := newDatabase(t, 3, &metapb.ShardGroup{})
+	accept := &clusterpb.ChangeShardRequest{Group: group, AcceptLoss: new(true)}
+	if _, err := d.admin().ChangeShard(d.ctx, accept); status.Code(err) != codes.FailedPrecondition {
+		t.Fatalf("accepting the loss of a healthy shard: got %v, want a refusal", err)
+	}
+	_, followers, _ := d.roles()
+	d.kill(d.nodes...)
+	for _, n := range followers {
+		d.check(os.RemoveAll(filepath.Join(n.dir, "data")))
+	}
+	d.start(d.nodes...)
+	d.expectNoLeader()
+	_, err := d.admin().ChangeShard(d.ctx, accept)
+	d.check(err)
+	d.expect("first")
+	d.awaitEvent(eventpb.Kind_KIND_POSSIBLE_LOSS, "an operator accepted")
+	d.awaitEvent(eventpb.Kind_KIND_COPY_LOST, "")
+	d.awaitReplicated()
+}
+
+func TestAsyncFailoverReportsPossibleLoss(t *testing.T) {
+	d := newDatabase(t, 3, &metapb.ShardGroup{Acks: metapb.ShardAcks_SHARD_ACKS_ASYNC})
+	leader, _, _ := d.roles()
+	if !d.on[leader].with(nil).latest.Async {
+		t.Error("the storage does not know that its group is async")
+	}
+	d.kill(leader)
+	d.awaitEvent(eventpb.Kind_KIND_POSSIBLE_LOSS, "asynchronous replication")
+}
+
+func TestOnlyClaimedDataIsDeleted(t *testing.T) {
+	d := newDatabase(t, 4, &metapb.ShardGroup{})
+	leader, followers, spares := d.roles()
+	n := followers[1]
+	const unknown = 77
+	stray := d.on[n].with(nil).latest
+	stray.ID = unknown
+	d.check(d.on[n].DB.Follow(d.ctx, stray))
+	d.on[n].fail("Drop", "not now")
+	d.move(leader, followers[0], spares[0])
+	d.awaitSpares(n)
+	d.kill(n)
+	d.start(n)
+	d.awaitEvent(eventpb.Kind_KIND_COPY_UNKNOWN, "")
+	d.awaitEvent(eventpb.Kind_KIND_COPY_DELETED, "")
+	if left, err := d.on[n].Status(d.ctx); err != nil || len(left) != 1 || left[0].ID != unknown {
+		t.Errorf("got copies %+v and error %v, want only shard %d", left, err, unknown)
+	}
+}
+
+func TestRecreatedGroupStartsEmpty(t *testing.T) {
+	d := newDatabase(t, 3, &metapb.ShardGroup{})
+	slow := d.on[d.nodes[0]]
+	slow.fail("Drop", "not now")
+	_, err := d.admin().DropKeyspace(d.ctx, &clusterpb.DropKeyspaceRequest{Name: group, Force: true})
+	d.check(err)
+	d.create(&metapb.ShardGroup{})
+	d.expect("")
+	slow.with(func(f *faults) { f.before = nil })
+	d.awaitReplicated()
+	d.kill(d.nodes[1])
+	d.expect("")
+}
