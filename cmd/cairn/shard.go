@@ -44,6 +44,8 @@ is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 	shards := c.Flags().Uint32("shards", 0, "number of shards, 1 to 100000 (required)")
 	replicas := c.Flags().Uint32("replicas", 3, "copies of each shard")
 	acks := c.Flags().String("acks", "majority", "copies that must have a write before the client is told: majority, or async: the leader alone")
+	election := c.Flags().String("election", "cairn", "who elects the leader of a shard: cairn, or database if it has a consensus protocol such as Raft")
+	completeValues(c, "election", "cairn", "database")
 	constraints := c.Flags().StringSlice("constraint", nil, "`CONSTRAINT` for the nodes of the copies, such as +region=eu:2 (see cairn policy set --help)")
 	leaders := c.Flags().StringSlice("leaders", nil, "`PREFERENCE` for the nodes of the leaders, such as +zone=a")
 	dry := dryRunFlag(c)
@@ -59,6 +61,9 @@ is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 			problems = append(problems, policy.Set(p, "leaders="+strings.Join(*leaders, ",")))
 		}
 		group := &metapb.ShardGroup{Shards: *shards}
+		if group.Election = metapb.ShardElection(metapb.ShardElection_value["SHARD_ELECTION_"+strings.ToUpper(*election)]); group.Election == 0 {
+			problems = append(problems, fmt.Errorf("--election: unknown value %q (valid: cairn, database)", *election))
+		}
 		switch *acks {
 		case "majority":
 			group.Acks = metapb.ShardAcks_SHARD_ACKS_MAJORITY
@@ -155,6 +160,7 @@ func (p printer) shardGroups(recs []*metapb.KeyspaceRecord) error {
 // newShard returns the commands for shards.
 func newShard(e env) *cobra.Command {
 	c := &cobra.Command{Use: "shard", Short: "List, inspect and move the shards of a database"}
-	c.AddCommand(newShardLs(e), newShardShow(e), newWhy(e, shardSubject), newMove(e, shardSubject), newTransfer(e, shardSubject))
+	c.AddCommand(newShardLs(e), newShardShow(e), newWhy(e, shardSubject), newMove(e, shardSubject), newTransfer(e, shardSubject),
+		newShardPause(e), newShardResume(e), newShardRecover(e))
 	return c
 }
