@@ -26,6 +26,7 @@ type Assignment struct {
 	scheduler, seq uint64
 	goal           Goal
 	generation     uint64                  // valid at this generation: the initial one, or the result of its own step
+	replicas       []*metapb.Replica       // of that generation
 	proposed       *metapb.RangeDescriptor // by the last step
 	until          base.Instant
 	active         bool
@@ -62,7 +63,7 @@ func (a *Assignment) Assign(m *rangepb.Assignment, d *metapb.RangeDescriptor, no
 	case m.ExpectedGeneration != d.Generation:
 		return fmt.Sprintf("stale: made for generation %d, the range is at %d", m.ExpectedGeneration, d.Generation)
 	}
-	*a = Assignment{scheduler: m.Scheduler, seq: m.Seq, generation: d.Generation, until: now.Add(Timeout(m.TimeoutMicros)), active: true, withdrawn: a.withdrawn}
+	*a = Assignment{scheduler: m.Scheduler, seq: m.Seq, generation: d.Generation, replicas: d.Replicas, until: now.Add(Timeout(m.TimeoutMicros)), active: true, withdrawn: a.withdrawn}
 	a.goal = Goal{Leader: base.NodeID(m.Leader)}
 	for _, n := range m.Voters {
 		a.goal.Voters = append(a.goal.Voters, base.NodeID(n))
@@ -149,7 +150,9 @@ func (a *Assignment) expire(d *metapb.RangeDescriptor, now base.Instant) {
 		a.active = false
 	case d.Generation == a.generation:
 	case a.proposed != nil && proto.Equal(a.proposed, d):
-		a.generation, a.done = d.Generation, false
+		a.generation, a.replicas, a.done = d.Generation, d.Replicas, false
+	case d.ShardLeader.GetClosed() && slices.EqualFunc(a.replicas, d.Replicas, func(x, y *metapb.Replica) bool { return proto.Equal(x, y) }):
+		a.generation = d.Generation // the hand-over of a shard closes its epoch first
 	default:
 		a.active = false
 	}

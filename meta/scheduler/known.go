@@ -349,6 +349,9 @@ func (s *Scheduler) updateRange(by base.NodeID, m *rangepb.RangeReport) {
 	if r == nil || m.Descriptor_.Generation < r.desc.Generation && r.leader != 0 {
 		return // not listed here, or a former leader
 	}
+	if r.desc.Shard != nil && m.RequestsPerSecond != r.reportedLoad {
+		s.holdShardLoad(id, m.RequestsPerSecond-r.reportedLoad)
+	}
 	r.bytes, r.reportedLoad, r.behind, r.busy = int64(m.Bytes), m.RequestsPerSecond, ids(m.Behind), m.Busy
 	r.copyTime = time.Duration(m.CopyMicros) * time.Microsecond
 	if m.Descriptor_.Generation > r.desc.Generation && len(m.Descriptor_.Replicas) > 0 { // reports usually carry only the generation
@@ -364,7 +367,11 @@ func (s *Scheduler) updateRange(by base.NodeID, m *rangepb.RangeReport) {
 		}
 		r.reporter = by
 	}
-	r.updateLoad(s.now)
+	if r.desc.Shard == nil {
+		r.updateLoad(s.now)
+	} else if r.bytes < ReserveSmallBytes {
+		r.bytes = 0 // reports omit changes this small, so the sizes are not comparable
+	}
 	s.setLeader(id, r, by)
 	s.put(id)
 }
@@ -381,7 +388,7 @@ func (r *rangeInfo) updateLoad(now base.Instant) {
 func (s *Scheduler) applyPendingLoads() {
 	n := 0
 	for ; n < len(s.pendingLoads) && s.pendingLoads[n].at <= s.now; n++ {
-		if r := s.ranges[s.pendingLoads[n].id]; r != nil && r.load != r.reportedLoad {
+		if r := s.ranges[s.pendingLoads[n].id]; r != nil && r.desc.Shard == nil && r.load != r.reportedLoad {
 			r.updateLoad(s.now)
 			s.put(s.pendingLoads[n].id)
 		}

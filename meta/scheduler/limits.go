@@ -10,6 +10,11 @@ import (
 const (
 	// loadRises is the time after which a new leader's measurement has nearly reached the real rate, to within 1/16.
 	loadRises = 4 * load.LoadHalfLife
+	// The load of shards is steady if it changes by at most shardLoadSteady during shardLoadWindow, which spans two reports of each node. After
+	// shardLoadOverdue it counts anyway.
+	shardLoadSteady  = 0.1
+	shardLoadWindow  = 5 * time.Second
+	shardLoadOverdue = time.Minute
 	// DecideInterval is the interval of planning. A pass after a change takes less than 50 ms with a million ranges. decideSoon is the minimum
 	// interval after a decision has ended or a node has joined. DecideGrace is how long a new scheduler only collects reports: two rounds, so that it
 	// knows the leaders before it moves a range.

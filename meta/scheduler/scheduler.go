@@ -105,6 +105,7 @@ type Scheduler struct {
 	ranges       map[base.RangeID]*rangeInfo
 	ledger       map[base.RangeID]*entry
 	pauses       map[base.RangeID]pause // ranges to leave alone for a while
+	shardLoads   shardLoads
 	refusals     map[base.RangeID]refusals
 	pendingLoads []pendingLoad // ordered by time
 

@@ -18,6 +18,7 @@ func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 	}
 	s.requestReports()
 	s.applyPendingLoads()
+	s.applyShardLoads()
 	if !s.decided && s.cfg.First && s.allReported() {
 		s.planned = now
 	}

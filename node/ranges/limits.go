@@ -31,6 +31,8 @@ const (
 	reportShare = 0.1
 	reportBytes = 1 << 20
 	reportRate  = 1.0
+	// reportShardRate replaces reportRate for shards: a database spreads its load over so many that small errors add up.
+	reportShardRate = 0.2
 	// reportPage limits the ranges of one report, which takes some 40 bytes and one size lookup for each: tens of milliseconds. reportEnded limits
 	// the remembered ranges that a node no longer leads. If it forgets one, it must report all others again.
 	reportPage  = 2000
@@ -54,7 +56,7 @@ const (
 	// createPage is the number of shards that are created together (see nodepb.CreateReplicasRequest). It keeps each call far below base.RequestTimeout, and
 	// limits the concurrent elections.
 	createPage = 1000
-	// createsAtOnce limits the replicas of a keyspace that a node creates or drops at once. They share syncs.
+	// createsAtOnce limits the replicas of a keyspace that a node drops at once. They share syncs.
 	createsAtOnce = 64
 	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was removed: ten election
 	// timeouts, so that an ordinary election causes no reads.

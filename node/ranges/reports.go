@@ -140,16 +140,20 @@ func (r *Reports) Rates(of map[base.RangeID]float64) {
 }
 
 func (r *Reports) rate(id base.RangeID, rate float64) {
-	if rate < reportRate {
+	l, ok := r.led[id]
+	least := reportRate
+	if l.keyspace.Managed() {
+		least = reportShardRate
+	}
+	if rate < least {
 		rate = 0
 	}
-	l, ok := r.led[id]
 	if rate == 0 || !ok {
 		delete(r.withRate, id)
 	} else {
 		r.withRate[id] = struct{}{}
 	}
-	if ok && differs(l.rate, rate, reportRate) {
+	if ok && differs(l.rate, rate, least) {
 		l.rate = rate
 		r.record(id, l)
 	}

@@ -116,7 +116,7 @@ func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
 			return
 		}
 		select {
-		case <-time.After(handOverSlot):
+		case <-time.After(handOverPoll):
 		case <-ctx.Done():
 		}
 	}

@@ -24,7 +24,7 @@ const (
 	// statusBatch limits the copies of one call of Status, to keep messages small.
 	statusBatch = 1000
 	// transferRetry is the time after which the leadership of a range is transferred to another replica: several round trips and syncs.
-	transferRetry = 200 * time.Millisecond
+	transferRetry = 500 * time.Millisecond
 	// handOverTimeout limits a planned hand-over. After that the leader continues.
 	handOverTimeout = 5 * time.Second
 	// coresPerHandOver limits the copies of a node that have stopped for a hand-over. Each takes some 10 ms of CPU time on the nodes of the shard, so that more at
@@ -32,8 +32,10 @@ const (
 	coresPerHandOver = 2
 	// idleHandOvers is the number of idle shards that count like one in use: no client waits for them.
 	idleHandOvers = 32
+	// handOverPoll is the interval at which a node that stops looks for shards that it still leads.
+	handOverPoll = 50 * time.Millisecond
 	// handOverSlot is the longest time for which a hand-over delays others. After that it waits for its storage, not for the CPU.
-	handOverSlot = 100 * time.Millisecond
+	handOverSlot = 250 * time.Millisecond
 	// agentMessageBytes limits an answer of an agent. The status of 100,000 copies fits.
 	agentMessageBytes = 64 << 20
 	// statusTimeout limits a question to the storage about its copies, which it should answer from memory.

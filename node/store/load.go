@@ -78,6 +78,9 @@ func (s *Store) countRead(id base.RangeID, r *replica, req, resp proto.Message) 
 
 // countApplied counts n commands of this node among applied entries.
 func (s *Store) countApplied(id base.RangeID, r *replica, entries []*raftpb.Entry, n int) {
+	if v := r.view.Load(); v != nil && v.Descriptor.Shard != nil {
+		return // the load of a shard is that of the database
+	}
 	t := s.loadStats(id, r)
 	if upTo, due := t.requests.Add(uint64(n)), t.due.Load(); upTo >= due && t.due.CompareAndSwap(due, noSample) {
 		t.sample(s.keysOfOwnCommand(entries, (upTo-due)%uint64(n)))

@@ -1,0 +1,54 @@
+package scheduler
+
+import (
+	"maps"
+	"math"
+	"slices"
+
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// shardLoads holds back the reported loads of shards until they are steady, and then passes them to the planner together. Nodes report at different times, so
+// a load that rises or falls on all of them looks unbalanced meanwhile. Each needless hand-over would pause a shard.
+type shardLoads struct {
+	pending map[base.RangeID]struct{}
+	since   base.Instant // of the oldest pending report
+	checkAt base.Instant
+	change  float64 // of the total since the last check, in requests per second
+}
+
+// holdShardLoad records that the reported load of a shard has changed by delta.
+func (s *Scheduler) holdShardLoad(id base.RangeID, delta float64) {
+	l := &s.shardLoads
+	if l.pending == nil {
+		*l = shardLoads{pending: make(map[base.RangeID]struct{}), since: s.now, checkAt: s.now.Add(shardLoadWindow)}
+	}
+	l.pending[id] = struct{}{}
+	l.change += delta
+}
+
+// applyShardLoads passes the pending loads to the planner if they are steady or overdue.
+func (s *Scheduler) applyShardLoads() {
+	l := &s.shardLoads
+	if l.pending == nil || s.now < l.checkAt {
+		return
+	}
+	ids := slices.DeleteFunc(slices.Sorted(maps.Keys(l.pending)), func(id base.RangeID) bool { return s.ranges[id] == nil })
+	total, measuring := 0.0, false
+	for _, id := range ids {
+		total += s.ranges[id].reportedLoad
+		measuring = measuring || s.now < s.ranges[id].provisionalUntil
+	}
+	if (measuring || math.Abs(l.change) > shardLoadSteady*total) && s.now.Sub(l.since) < shardLoadOverdue {
+		l.checkAt, l.change = s.now.Add(shardLoadWindow), 0
+		return
+	}
+	*l = shardLoads{}
+	for _, id := range ids {
+		r := s.ranges[id]
+		if r.updateLoad(s.now); r.load != r.reportedLoad {
+			s.holdShardLoad(id, 0)
+		}
+		s.put(id)
+	}
+}
