@@ -61,7 +61,7 @@ func (f *faults) SetFaults(_ context.Context, req *faultpb.SetFaultsRequest) (*f
 	return &faultpb.SetFaultsResponse{ClockNanos: int64(f.skew.now())}, nil
 }
 
-// maxNewRanges limits a request, which is written as one batch.
+// maxNewRanges limits a request.
 const maxNewRanges = 1000
 
 // CreateRanges implements faultpb.FaultsServer.
@@ -79,12 +79,13 @@ func (f *faults) CreateRanges(_ context.Context, req *faultpb.CreateRangesReques
 	var ds []*metapb.RangeDescriptor
 	for id := req.First; id < req.First+req.Count; id++ {
 		d := &metapb.RangeDescriptor{RangeId: id, KeyspaceId: id, Generation: 1, NextReplicaId: uint64(len(req.Nodes) + 1)}
-		for i, n := range req.Nodes {
+		for i := range req.Nodes {
+			n := req.Nodes[(id+uint64(i))%uint64(len(req.Nodes))] // in turn, because the first replica leads
 			d.Replicas = append(d.Replicas, &metapb.Replica{ReplicaId: uint64(i + 1), NodeId: n, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
 		}
 		ds = append(ds, d)
 	}
-	if err := st.CreateReplicas(ds); err != nil {
+	if err := st.CreateReplicas(ds...); err != nil {
 		return nil, status.Error(codes.FailedPrecondition, err.Error())
 	}
 	return &faultpb.CreateRangesResponse{}, nil

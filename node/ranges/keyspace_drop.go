@@ -40,7 +40,7 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 			break
 		}
 		var all errgroup.Group
-		all.SetLimit(createsAtOnce)
+		all.SetLimit(dropsAtOnce)
 		for _, d := range ds {
 			gone[d.RangeId] = true
 			all.Go(func() error {

@@ -56,8 +56,8 @@ const (
 	// createPage is the number of shards that are created together (see nodepb.CreateReplicasRequest). It keeps each call far below base.RequestTimeout, and
 	// limits the concurrent elections.
 	createPage = 1000
-	// createsAtOnce limits the replicas of a keyspace that a node drops at once. They share syncs.
-	createsAtOnce = 64
+	// dropsAtOnce limits the replicas of a keyspace that a node drops at once. They share syncs.
+	dropsAtOnce = 64
 	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was removed: ten election
 	// timeouts, so that an ordinary election causes no reads.
 	OrphanAfter = 10 * time.Second

@@ -2,11 +2,12 @@ package ranges
 
 import (
 	"context"
+	"slices"
 
-	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
@@ -23,14 +24,8 @@ func (c *Controller) CreateReplicas(ctx context.Context, req *nodepb.CreateRepli
 	if err := c.keyspaces.CheckCreating(ctx, req.GetKeyspace()); err != nil {
 		return nil, err
 	}
-	var all errgroup.Group
-	all.SetLimit(createsAtOnce)
-	for _, d := range initialRanges(req.Keyspace, int(req.FirstShard)) {
-		if desc.ReplicaOn(d, c.cfg.Node) != nil {
-			all.Go(func() error { return c.store.CreateReplica(d) })
-		}
-	}
-	return &nodepb.CreateReplicasResponse{}, all.Wait()
+	here := slices.DeleteFunc(initialRanges(req.Keyspace, int(req.FirstShard)), func(d *metapb.RangeDescriptor) bool { return desc.ReplicaOn(d, c.cfg.Node) == nil })
+	return &nodepb.CreateReplicasResponse{}, c.store.CreateReplicas(here...)
 }
 
 // RemoveReplica implements nodepb.RangesServer.

@@ -1,7 +1,9 @@
 package store
 
 import (
+	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -60,79 +62,65 @@ func WriteReplica(w engine.Writer, d *metapb.RangeDescriptor, replica base.Repli
 	return writeReplica(w, base.RangeID(d.RangeId), replica, apply.InitialIndex, apply.InitialTerm)
 }
 
-// CreateReplicas creates this node's replicas of new ranges in a running store. Every node in the descriptors must do the same.
-func (s *Store) CreateReplicas(ds []*metapb.RangeDescriptor) error {
-	b := s.eng.NewBatch()
-	var ids []base.RangeID
-	for _, d := range ds {
-		for _, r := range d.Replicas {
-			if base.NodeID(r.NodeId) != s.node {
-				continue
-			}
-			if s.replica(base.RangeID(d.RangeId)) != nil {
-				b.Close()
-				return fmt.Errorf("%s has a replica here already", base.RangeID(d.RangeId))
-			}
-			if err := WriteReplica(b, d, base.ReplicaID(r.ReplicaId)); err != nil {
-				b.Close()
-				return err
-			}
-			ids = append(ids, base.RangeID(d.RangeId))
+// CreateReplicas creates this node's replicas of new ranges in a running store. Every node in a descriptor must do the same. It is idempotent: it
+// neither changes an existing replica nor restores a destroyed one.
+func (s *Store) CreateReplicas(ds ...*metapb.RangeDescriptor) error {
+	var made []*metapb.RangeDescriptor
+	defer func() { // not earlier: elections would slow down the rest, and reach other nodes before these have their replicas
+		for _, d := range made {
+			id := base.RangeID(d.RangeId)
+			campaign := len(ds) == 1 || base.NodeID(d.Replicas[0].NodeId) == s.node // the first replicas of shards are spread evenly
+			s.admin(id, raftgroup.Admin{Range: id, Initialized: true, Campaign: campaign})
 		}
-	}
-	if err := commitSync(b); err != nil {
-		return err
-	}
-	for _, id := range ids {
-		if err := s.load(id); err != nil {
+	}()
+	for some := range slices.Chunk(ds, createBatch) {
+		placed, err := s.place(some)
+		if made = append(made, placed...); err != nil {
 			return err
 		}
 	}
-	s.startReplicas(ids)
 	return nil
 }
 
-// CreateReplica creates this node's replica of a new range in a running store. Every node in the descriptor must do the same. It is idempotent: it
-// neither changes an existing replica nor restores a destroyed one.
-func (s *Store) CreateReplica(d *metapb.RangeDescriptor) error {
-	id := base.RangeID(d.RangeId)
-	mine := desc.ReplicaOn(d, s.node)
-	if mine == nil {
-		return fmt.Errorf("%s has no replica on %s", id, s.node)
-	}
-	made, err := s.place(d, base.ReplicaID(mine.ReplicaId))
-	if made {
-		s.admin(id, raftgroup.Admin{Range: id, Initialized: true})
-		s.admin(id, raftgroup.Admin{Range: id, Campaign: true})
-	}
-	return err
-}
-
-func (s *Store) place(d *metapb.RangeDescriptor, mine base.ReplicaID) (made bool, err error) {
-	id := base.RangeID(d.RangeId)
+// place writes and loads the replicas that never existed here, and returns their descriptors.
+func (s *Store) place(ds []*metapb.RangeDescriptor) (made []*metapb.RangeDescriptor, err error) {
 	s.lifecycleMu.Lock()
 	defer s.lifecycleMu.Unlock()
+	b := s.eng.NewBatch()
+	for _, d := range ds {
+		isNew, err := s.writeIfNew(b, d)
+		if err != nil {
+			b.Close()
+			return nil, err
+		}
+		if isNew {
+			made = append(made, d)
+		}
+	}
+	if err := commitSync(b); err != nil {
+		return nil, err
+	}
+	for _, d := range made {
+		err = errors.Join(err, s.load(base.RangeID(d.RangeId)))
+	}
+	return made, err
+}
+
+func (s *Store) writeIfNew(b engine.Batch, d *metapb.RangeDescriptor) (bool, error) {
+	id, mine := base.RangeID(d.RangeId), desc.ReplicaOn(d, s.node)
+	if mine == nil {
+		return false, fmt.Errorf("%s has no replica on %s", id, s.node)
+	}
 	dead, err := readUint(s.eng, keys.RaftTombstone(id))
 	if err != nil {
 		return false, err
 	}
 	stored, err := readUint(s.eng, keys.RaftReplicaID(id))
-	if err != nil {
-		return false, err
-	}
 	// A replica that a leader's message created is uninitialized, and gets a snapshot.
-	if s.replica(id) != nil || stored != 0 || uint64(mine) < dead {
-		return false, nil
-	}
-	b := s.eng.NewBatch()
-	if err := WriteReplica(b, d, mine); err != nil {
-		b.Close()
+	if err != nil || s.replica(id) != nil || stored != 0 || mine.ReplicaId < dead {
 		return false, err
 	}
-	if err := commitSync(b); err != nil {
-		return false, err
-	}
-	return true, s.load(id)
+	return true, WriteReplica(b, d, base.ReplicaID(mine.ReplicaId))
 }
 
 // RemoveReplica destroys this node's replica of a range that no longer exists. Its tombstone prevents any new replica of the range here.

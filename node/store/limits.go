@@ -18,6 +18,8 @@ const (
 	// PageBytes limits a page of a long read, in memory and between nodes. With one more pair of maximum size, it is well below MaxFrameBytes and a
 	// client's 4 MiB. The fixed cost of a page is then below 1 %.
 	PageBytes = 1 << 20
+	// createBatch limits the new replicas that share a sync, during which no other replica is created or destroyed.
+	createBatch = 256
 	// LoadInterval is the interval at which a node evaluates the rates of active ranges.
 	LoadInterval = time.Second
 	// LoadIdle is the rate, in requests per second, below which a range counts as idle and is no longer measured. A single request fades after four

@@ -245,7 +245,7 @@ func (c *Cluster) Shard(ranges int) {
 func (c *Cluster) AddRange(d *metapb.RangeDescriptor) {
 	c.t.Helper()
 	for _, r := range d.Replicas {
-		c.must(c.Nodes[base.NodeID(r.NodeId)].Store.CreateReplica(proto.CloneOf(d)))
+		c.must(c.Nodes[base.NodeID(r.NodeId)].Store.CreateReplicas(proto.CloneOf(d)))
 	}
 	for _, n := range c.Nodes {
 		n.Learn(d)
