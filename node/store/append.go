@@ -126,10 +126,11 @@ func (a *appender) setProto(b engine.Writer, key []byte, m proto.Message) error 
 func writeReplica(b engine.Writer, id base.RangeID, replica base.ReplicaID, index, term uint64) error {
 	hs := &raftpb.HardState{Term: new(term), Vote: new(uint64), Commit: new(index)}
 	a := appender{hard: map[base.RangeID]termVote{}}
-	_, err := a.writeOne(b, &raftgroup.Append{
-		Range: id, ReplicaID: replica, HardState: hs, Truncate: &raftgroup.TruncatedState{Index: index, Term: term},
-	})
-	return err
+	if _, err := a.writeOne(b, &raftgroup.Append{Range: id, ReplicaID: replica, HardState: hs}); err != nil {
+		return err
+	}
+	// Append.Truncate would add a range tombstone. After each one, Pebble's next read sorts all those of the memtable again.
+	return b.Set(keys.RaftTruncated(id), uintBytes(uintBytes(nil, index), term))
 }
 
 // uintBytes appends v as eight bytes, big-endian.
