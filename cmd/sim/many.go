@@ -31,7 +31,7 @@ func newMany() *cobra.Command {
 				return err
 			}
 			m.Command = func() *exec.Cmd {
-				args := []string{"worker"}
+				args := []string{"worker", fmt.Sprint("--shards=", m.Only.Shards)}
 				for _, class := range m.Only.Classes {
 					args = append(args, "--class", class)
 				}
@@ -55,6 +55,7 @@ func newMany() *cobra.Command {
 	f.IntVar(&m.Workers, "workers", runtime.NumCPU(), "number of processes")
 	f.DurationVar(&m.Limit, "limit", 5*time.Minute, "time limit for one seed")
 	f.StringSliceVar(&m.Only.Classes, "class", nil, "only faults of these classes, such as F01,F09")
+	f.BoolVar(&m.Only.Shards, "shards", false, "add shards to every seed")
 	f.StringVar(&keep, "keep", "out/sim", "directory for shrunk failing seeds")
 	f.IntVar(&shrink, "shrink", 300, "maximum number of runs to shrink a failing seed; 0 keeps it unchanged")
 	f.StringVar(&summary, "summary", "", "write statistics to this file, for sim merge")
@@ -144,6 +145,7 @@ func newWorker() *cobra.Command {
 		Use: "worker", Short: "Run seeds from standard input (started by many)", Hidden: true, Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return sim.Work(cmd.InOrStdin(), cmd.OutOrStdout(), only) },
 	}
+	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to every seed")
 	c.Flags().StringSliceVar(&only.Classes, "class", nil, "only faults of these classes")
 	return c
 }

@@ -61,6 +61,7 @@ func newMutants() *cobra.Command {
 	c.Flags().Uint64Var(&h.seeds, "seeds", 400, "maximum number of seeds per hunt")
 	c.Flags().IntVar(&h.hunts, "hunts", 3, "number of hunts per bug, from different seeds")
 	c.Flags().Uint64Var(&h.first, "first", 1, "the first seed")
+	c.Flags().BoolVar(&h.shards, "shards", false, "add shards to every seed")
 	return c
 }
 
@@ -68,6 +69,7 @@ func newMutants() *cobra.Command {
 type hunt struct {
 	first, seeds uint64
 	hunts        int
+	shards       bool
 }
 
 func (h *hunt) run(ctx context.Context, out io.Writer, root string, all []*mutants.Mutant) error {
@@ -112,7 +114,7 @@ func (h *hunt) once(ctx context.Context, worker string, first uint64) (*sim.Summ
 	defer found()
 	m := &sim.Many{
 		First: first, Seeds: h.seeds, Workers: runtime.NumCPU(), Limit: 5 * time.Minute,
-		Command: func() *exec.Cmd { return exec.Command(worker, "worker") },
+		Command: func() *exec.Cmd { return exec.Command(worker, "worker", fmt.Sprint("--shards=", h.shards)) },
 		Progress: func(s *sim.Summary) {
 			if len(s.Failures) > 0 {
 				found()

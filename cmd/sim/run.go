@@ -14,6 +14,7 @@ import (
 
 func newRun() *cobra.Command {
 	var (
+		only        sim.Only
 		seed        uint64
 		file, trace string
 		twice, plan bool
@@ -22,7 +23,7 @@ func newRun() *cobra.Command {
 		Use: "run", Short: "Simulate one seed or a seed file, and write its trace", Args: cobra.NoArgs,
 		Example: "  sim run --seed 1046\n  sim run --seed 1046 --trace -\n  sim run --file linearizability/sim/testdata/seeds/removed-by-all.json --twice\n  sim run --seed 7 --plan",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			p := sim.Draw(seed, sim.Only{})
+			p := sim.Draw(seed, only)
 			if file != "" {
 				f, err := sim.ReadSeedFile(file)
 				if err != nil {
@@ -41,6 +42,7 @@ func newRun() *cobra.Command {
 	c.Flags().StringVar(&trace, "trace", "", "file for the trace, or - for standard output")
 	c.Flags().BoolVar(&twice, "twice", false, "run twice and compare the hashes")
 	c.Flags().BoolVar(&plan, "plan", false, "only print the plan")
+	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to the seed")
 	return c
 }
 

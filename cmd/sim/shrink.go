@@ -10,6 +10,7 @@ import (
 
 func newShrink() *cobra.Command {
 	var (
+		only   sim.Only
 		seed   uint64
 		budget int
 		dir    string
@@ -18,7 +19,7 @@ func newShrink() *cobra.Command {
 		Use: "shrink", Short: "Shrink a failing seed and write it to a file", Args: cobra.NoArgs,
 		Example: "  sim shrink --seed 1046 --to linearizability/sim/testdata/seeds",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			path, err := keepSmaller(sim.Draw(seed, sim.Only{}), budget, dir)
+			path, err := keepSmaller(sim.Draw(seed, only), budget, dir)
 			if err == nil {
 				fmt.Fprintln(cmd.OutOrStdout(), path)
 			}
@@ -28,6 +29,7 @@ func newShrink() *cobra.Command {
 	c.Flags().Uint64Var(&seed, "seed", 1, "the seed")
 	c.Flags().IntVar(&budget, "runs", 500, "maximum number of runs")
 	c.Flags().StringVar(&dir, "to", "out/sim", "directory for the file")
+	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to the seed")
 	return c
 }
 

@@ -20,6 +20,7 @@ type client struct {
 	i     int // number in the history
 	rand  *base.Rand
 	to    int // current node
+	route int // of a shard: the node to try next
 	ended bool
 }
 
@@ -106,6 +107,10 @@ func (c *client) do(req proto.Message, final bool, done func(*linearizability.Op
 		return
 	}
 	w.queue.put(w.now+clientTimeout, func() { answer(nil, &base.Ambiguous{Cause: errDeadline}) })
+	if c.r.shard != nil {
+		c.sendToShard(op, w.now+clientTimeout*3/4, answer)
+		return
+	}
 	c.send(op, answer)
 }
 

@@ -7,8 +7,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// Only restricts the faults of a plan to classes such as F01; none means all.
-type Only struct{ Classes []string }
+// Only restricts the plans that Draw returns.
+type Only struct {
+	Classes []string // of faults, such as F01; none means all
+	Shards  bool     // every plan has shards
+}
 
 // Draw returns the plan of a seed.
 func Draw(seed uint64, only Only) *Plan {
@@ -33,8 +36,8 @@ func Draw(seed uint64, only Only) *Plan {
 		p.Clock = append(p.Clock, ClockPlan{Offset: between(r, 0, time.Hour), Drift: int(r.Int63n(2000) - 1000)})
 	}
 	var pool []*kind
-	share := 1 + r.Int63n(4)                                                                                              // of four
-	for i := range kinds[:len(kinds)-len(splitKinds)-len(mergeKinds)-len(placeKinds)-len(targetedKinds)-len(copyKinds)] { // the others are drawn below
+	share := 1 + r.Int63n(4)                                                                                                              // of four
+	for i := range kinds[:len(kinds)-len(splitKinds)-len(mergeKinds)-len(placeKinds)-len(targetedKinds)-len(copyKinds)-len(shardKinds)] { // the others are drawn below
 		if only.allows(kinds[i].Class) && r.Int63n(4) < share {
 			pool = append(pool, &kinds[i])
 		}
@@ -65,7 +68,7 @@ func Draw(seed uint64, only Only) *Plan {
 	drawWatches(r, p, only)
 	drawTargeted(r, p, only)
 	drawCopies(r, p, only)
-	p.Shards = mix(seed^shardRange)%3 == 0
+	drawShards(r, p, only)
 	sort.SliceStable(p.Faults, func(i, j int) bool { return p.Faults[i].At < p.Faults[j].At })
 	return p
 }

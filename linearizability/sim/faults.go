@@ -59,6 +59,7 @@ func crash(lose bool, n int) func(in *injector, f *Fault) (func(), bool) {
 		for _, v := range hit {
 			if lose {
 				v.crash(f.Amount)
+				v.killDatabase()
 			} else {
 				v.crash(0)
 			}
@@ -473,7 +474,7 @@ var kinds = append([]kind{
 			restart(n)
 		}, true
 	}},
-}, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds, placeKinds, targetedKinds, copyKinds)...)
+}, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds, placeKinds, targetedKinds, copyKinds, shardKinds)...)
 
 // scatter moves a range to three random nodes.
 func (in *injector) scatter(r *rangeInfo) {

@@ -74,10 +74,11 @@ const stalledDiskGrace = 2*support.SupportIdleDuration + support.SupportIdleInte
 
 // checkStalledDisk checks that a node whose disk has stalled does not lead.
 func (r *rules) checkStalledDisk(p *process, id base.RangeID) {
-	if st, ok := p.driver.Status(id); ok && st.LeasePermanent {
-		return // no other node could lead
+	s := p.n.slow
+	if s.syncStalls == 0 || r.w.now-s.stalledSince <= stalledDiskGrace {
+		return
 	}
-	if s := p.n.slow; s.syncStalls > 0 && r.w.now-s.stalledSince > stalledDiskGrace {
+	if st, _ := p.driver.Status(id); !st.LeasePermanent { // otherwise no other node could lead
 		r.w.violate("no leader with a stalled disk", "%s holds a lease of %s, but its disk has been stalled for %s", p.n.id, id, r.w.now-s.stalledSince)
 	}
 }

@@ -34,8 +34,9 @@ type node struct {
 	pauses      int        // number of active faults that pause the process
 	frozen      []func()   // events received while paused, in order
 	slow        slowness
-	shard       shardDisk
 	died        time.Duration // end of the last process
+
+	storage
 }
 
 // slowness is the effect of active faults on a node's disk and appliers.
@@ -73,7 +74,8 @@ type process struct {
 
 	watchServer *watchServer
 	leaseServer *leaseServer
-	shards      *shardServer
+	shards      []*shardServer
+	agent       *agentLink // only in runs with agents
 
 	membership *membership // only in runs with schedulers, like the next field
 	placement  *placement
@@ -131,9 +133,10 @@ func (n *node) start() {
 		OnFatal: p.fatal,
 	})
 	if err == nil {
-		p.watchServer, p.leaseServer, p.shards = newWatchServer(p), newLeaseServer(p), &shardServer{p: p}
+		p.watchServer, p.leaseServer = newWatchServer(p), newLeaseServer(p)
+		p.addShards()
 		p.gateway, p.ranges, p.membership, p.placement = newGateway(p), newRangeController(p), newMembership(p), newPlacement(p)
-		p.store.Observe(store.Observers{Replicas: []store.ReplicaObserver{p}, Applies: []store.ApplyObserver{p.leaseServer.lessor}, Events: p})
+		p.store.Observe(store.Observers{Replicas: []store.ReplicaObserver{p}, Applies: []store.ApplyObserver{p.leaseServer.lessor, p}, Events: p})
 		p.driver, err = p.store.StartStepped(processTransport{p})
 	}
 	if err != nil {
@@ -144,6 +147,7 @@ func (n *node) start() {
 	w.count("process starts")
 	w.note(noteStart, uint64(n.id), uint64(n.incarnation))
 	w.tracef("%s starts, incarnation %d", n.id, n.incarnation)
+	p.startShards()
 	p.sendKeepalives()
 	p.support()
 	p.ranges.tick()
@@ -206,11 +210,11 @@ func (p *process) afterEvent() {
 			if n.slow.applyStalls == 0 {
 				p.driver.Apply()
 				n.w.rules.checkReplicas(p)
-				p.shards.wake()
 			}
 		})
 	}
 	p.leaseServer.schedule()
+	p.agent.lendIfDue()
 	n.w.rules.checkLeases(p)
 	for _, m := range p.driver.Sends() {
 		// A snapshot has the state at the time of packing.
@@ -397,6 +401,9 @@ func (n *node) die(why string) {
 	n.process, n.frozen, n.died = nil, nil, w.now
 	w.note(noteEnd, uint64(n.id))
 	w.tracef("%s ends: %s", n.id, why)
+	if !w.plan.Agents {
+		n.killDatabase()
+	}
 	p.driver.Stop()
 	w.rules.checkCrashImage(n)
 	p.leaseServer.lessor.Stop()
@@ -457,8 +464,8 @@ func (p *process) OnReplicaChanged(c raftgroup.StateChange) {
 	w.rules.onStateChange(p, &c)
 	p.leaseServer.lessor.OnReplicaChanged(c)
 	p.callbacks = append(p.callbacks, func() { p.gateway.onStateChange(&c) })
-	if c.Range == shardRange {
-		p.callbacks = append(p.callbacks, p.shards.wake)
+	if s := p.shardOf(c.Range); s != nil {
+		p.callbacks = append(p.callbacks, func() { s.onReplicaChanged(&c) })
 	}
 }
 

@@ -29,8 +29,9 @@ type Plan struct {
 	Allocator bool `json:",omitempty"`
 	Spare     int  `json:",omitempty"`
 
-	// Shards adds a range that stands for a shard of a database.
-	Shards bool `json:",omitempty"`
+	// Shards has the workload of each shard of a database. With Agents, the database runs in other processes than the nodes.
+	Shards []string `json:",omitempty"`
+	Agents bool     `json:",omitempty"`
 
 	LogKeep int // entries kept in a log; a small number makes snapshots frequent
 

@@ -128,8 +128,8 @@ func (m *rangeController) step(r *rangeInfo, st *raftgroup.Status) {
 	}
 	switch {
 	case done:
-	case step.Transfer != 0 && r.id == shardRange:
-		m.p.shards.handOver(step.Transfer)
+	case step.Transfer != 0 && r.shard != nil:
+		m.p.shardOf(r.id).handOver(step.Transfer)
 	case step.Transfer != 0:
 		m.p.n.w.count("leadership transfers")
 		m.p.store.Transfer(st.Range, step.Transfer)
@@ -173,8 +173,8 @@ func (m *rangeController) propose(r *rangeInfo, st *raftgroup.Status, step chang
 
 func (m *rangeController) observe(st *raftgroup.Status) change.Observed {
 	seen := change.Observe(st, m.downNodes())
-	if st.Range == shardRange {
-		seen = m.p.shards.observe(st, seen)
+	if s := m.p.shardOf(st.Range); s != nil {
+		seen = s.observe(st, seen)
 	}
 	return seen
 }

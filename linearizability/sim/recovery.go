@@ -34,7 +34,7 @@ const (
 // allLed reports whether every range has a leader.
 func (w *world) allLed() bool {
 	for _, r := range w.ranges {
-		if w.leader(r) == nil {
+		if l := w.leader(r); l == nil || r.shard != nil && r.shard.entitled(l) == 0 {
 			return false
 		}
 	}
@@ -85,7 +85,7 @@ func errText(op *linearizability.Op) string {
 // and each node must serve clients.
 func (w *world) recover() {
 	w.clientsStopped = true
-	if !w.await("end the clients' requests", 2*clientTimeout+10*w.plan.Think, func() bool { return w.clientsIdle() && (w.shards == nil || w.shards.idle >= shardClients) }) || !w.await("converge after the faults", w.recoveryLimit(), w.converged) {
+	if !w.await("end the clients' requests", 2*clientTimeout+10*w.plan.Think, w.clientsIdle) || !w.await("converge after the faults", w.recoveryLimit(), w.converged) {
 		return
 	}
 	for _, r := range w.ranges {
@@ -250,11 +250,11 @@ func (w *world) whyRangeNotConverged(r *rangeInfo) string {
 			return fmt.Sprintf("%s has applied %d of %d entries", n.id, v.AppliedIndex, st.Last)
 		}
 	}
-	if r.id == shardRange && !l.process.shards.mayServe() {
-		return "the shard has no leader: " + desc.Format(st.Descriptor)
-	}
 	if !w.published(st.Descriptor) {
 		return "the index has an old descriptor, want " + desc.Format(st.Descriptor)
+	}
+	if r.shard != nil {
+		return r.shard.whyNotConverged(l)
 	}
 	return ""
 }
@@ -317,6 +317,9 @@ func (w *world) setLogPositions(r *rangeInfo) {
 		case op.Outcome == linearizability.Unknown:
 			op.Position = -1
 		}
+	}
+	if r.shard != nil {
+		r.shard.setLogPositions()
 	}
 }
 

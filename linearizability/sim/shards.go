@@ -1,7 +1,6 @@
 package sim
 
 import (
-	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -9,425 +8,363 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/meta/lending"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
+	"github.com/cairndb/cairn/shard"
 )
 
-// One range of a run stands for a shard of a database. The product's meta/leadership decides who leads it, and a small storage on each node keeps its data: a
-// log of writes. Clients append to the log and read how long it is.
-
-const shardRange = 50
-
-// shardHistory checks the responses of all clients. The log is a total order, so a response is linearizable if it covers everything that was answered before the
-// request was sent, and if all responses agree on the records.
-type shardHistory struct {
-	records map[int]uint64 // by length of the log, the last write
-	covered int            // longest log in a response
-	epoch   uint64         // highest epoch at which a copy served
-	writes  uint64
-	idle    int // clients that have ended
-}
-
-// shardDisk is what the database of a node has stored. It survives crashes: the storage answers only after a sync.
-type shardDisk struct {
-	replica base.ReplicaID
-	had     base.ReplicaID // last replica that had a copy, as recorded in Cairn's store
-	epoch   uint64         // accepted
-	exists  bool
-	lost    bool // replaces a lost copy, and is not complete
-	floor   *leadership.Position
-	log     []shardRecord
-}
-
-type shardRecord struct{ epoch, write uint64 }
-
-func (d *shardDisk) position() leadership.Position {
-	if len(d.log) == 0 {
-		return leadership.Position{}
-	}
-	return leadership.Position{Epoch: d.log[len(d.log)-1].epoch, Offset: uint64(len(d.log))}
-}
-
-// shardServer replaces node/shards and the database in a process.
+// shardServer replaces node/shards for one shard: it carries out the steps of the product's meta/leadership.
 type shardServer struct {
-	p            *process
-	core         leadership.Copy
-	queued, busy bool
-	successor    base.ReplicaID
-	until        base.Instant
+	p       *process
+	shard   *shardInfo
+	claim   *shardClaim
+	core    leadership.Copy
+	serving lending.Right // zero unless the copy leads
+	removed bool          // the replica was removed, and its data not yet
 
-	leads     bool // the storage leads at disk.epoch
-	open      bool
-	term      uint64
-	first     int // length of the log with the first record of the epoch
-	members   *metapb.RangeDescriptor
-	synced    map[base.ReplicaID]int
-	committed int
-	waits     []func() bool
-	following int // number of the current attempt to follow
+	queued, busy bool
+	steps        int // counts cancellations; results of earlier steps are ignored
+	term         uint64
+	leads        bool
+
+	successor base.ReplicaID
+	until     base.Instant // end of the hand-over
 }
 
-func (s *shardServer) disk() *shardDisk { return &s.p.n.shard }
+// shardClaim is a node's durable record of a copy, like metapb.ShardCopy.
+type shardClaim struct {
+	user base.ReplicaID // last replica that called the storage; 0: there is no data
+	had  base.ReplicaID // last replica whose copy may have acknowledged writes
+}
 
-// wake schedules a step.
-func (s *shardServer) wake() { s.wakeAfter(passDelay) }
+const (
+	shardGroup      = "db"
+	firstShardRange = 50 // also the first keyspace: each shard has its own, for its workload
+	shardRetry      = 50 * time.Millisecond
+	shardTimeout    = 3 * time.Second // of calls and hand-overs
+)
 
-func (s *shardServer) wakeAfter(d time.Duration) {
-	if s.p.n.w.shards == nil || s.queued {
-		return
+// addShards prepares the shards of a process whose store has not started yet.
+func (p *process) addShards() {
+	for i, s := range p.n.w.shards {
+		p.shards = append(p.shards, &shardServer{p: p, shard: s, claim: &p.n.claims[i]})
 	}
-	s.queued = true
-	s.p.later(d, func() {
-		s.queued = false
-		s.step()
-	})
+	if p.n.w.plan.Agents {
+		p.agent = &agentLink{p: p, lender: p.store.NewLender(shardGroup)}
+	}
+}
+
+func (p *process) startShards() {
+	p.n.startDatabase()
+	if p.agent != nil {
+		p.later(between(p.n.rand, 0, base.RetryMax), p.agent.attach)
+	}
+	for _, s := range p.shards {
+		s.removed = !p.store.Has(s.shard.id)
+		s.wake()
+	}
+}
+
+// shardOf returns the server of a range, or nil if the range is no shard.
+func (p *process) shardOf(id base.RangeID) *shardServer {
+	if id < firstShardRange || int(id-firstShardRange) >= len(p.shards) {
+		return nil
+	}
+	return p.shards[id-firstShardRange]
+}
+
+// OnApplied implements store.ApplyObserver.
+func (p *process) OnApplied(a store.Applied) {
+	if s := p.shardOf(a.Range); s != nil {
+		s.wake()
+	}
+}
+
+func (s *shardServer) onReplicaChanged(c *raftgroup.StateChange) {
+	leads := c.Role == raftgroup.Leader && !c.Destroyed
+	if leads {
+		s.shard.onElected(c.Term)
+	}
+	if s.removed = s.removed || c.Destroyed; c.Destroyed || s.term != c.Term || s.leads != leads {
+		s.term, s.leads, s.until = c.Term, leads, 0
+		s.cancel()
+	}
+	s.wake()
+}
+
+func (s *shardServer) onStorageEnded() {
+	s.core.OnRestarted()
+	s.cancel()
+	s.wake()
+}
+
+func (s *shardServer) cancel() {
+	s.steps++
+	s.busy = false
+	s.setServing(lending.Right{})
+}
+
+func (s *shardServer) setServing(r lending.Right) {
+	if s.serving = r; s.p.agent != nil && r.Epoch != 0 {
+		s.p.agent.lender.Grant(s.shard.id, r)
+	} else if s.p.agent != nil {
+		s.p.agent.lender.Revoke(s.shard.id)
+	}
+}
+
+func (s *shardServer) wake() {
+	if !s.queued {
+		s.queued = true
+		s.p.later(passDelay, s.step)
+	}
 }
 
 func (s *shardServer) facts() (f leadership.Facts, ok bool) {
-	st, ok := s.p.store.State(shardRange)
-	view := s.p.store.View(shardRange)
-	if !ok || view == nil || desc.Replica(view.Descriptor, st.Replica) == nil {
+	st, ok := s.p.store.State(s.shard.id)
+	view := s.p.store.View(s.shard.id)
+	if !ok || view == nil {
 		return f, false
 	}
 	f = leadership.Facts{Descriptor: view.Descriptor, Replica: st.Replica, Term: st.Term, Leads: st.Role == raftgroup.Leader && view.AppliedTerm == st.Term}
 	if s.p.store.Now() < s.until {
 		f.Successor = s.successor
 	}
+	for _, r := range f.Descriptor.Replicas {
+		if f.Leads && !s.p.store.SupportedBy(base.NodeID(r.NodeId)) {
+			f.Down = append(f.Down, base.ReplicaID(r.ReplicaId))
+		}
+	}
 	return f, true
 }
 
 func (s *shardServer) step() {
+	s.queued = false
 	f, ok := s.facts()
+	if s.removed && !s.busy {
+		s.drop()
+	}
 	if !ok || s.busy {
 		return
 	}
-	if d := s.disk(); d.replica != f.Replica { // a new replica: the data of an old one was dropped
-		*d = shardDisk{replica: f.Replica, had: d.had}
-		*s = shardServer{p: s.p}
-	}
 	next := s.core.Next(f)
-	if next.Action == leadership.Rest {
-		return
+	if !s.core.Serves(f) {
+		s.setServing(lending.Right{})
 	}
-	s.p.n.w.tracef("%s shard: %+v", s.p.n.id, next)
-	s.busy = true
-	done := func(pause time.Duration) { s.busy = false; s.wakeAfter(pause) }
+	if s.p.n.w.tracing() && (next.Action != leadership.Rest || next.Reason != "") {
+		s.p.n.w.tracef("%s %s shard: %+v", s.p.n.id, s.shard.id, next)
+	}
 	switch next.Action {
 	case leadership.Fence:
 		s.fence(f, next)
-		done(fencePause)
 	case leadership.Propose:
-		s.propose(f, next.Leader, done)
+		s.propose(f, next.Leader)
 	case leadership.Transfer:
 		s.core.OnTransfer(next.Epoch)
-		s.p.store.Transfer(shardRange, next.To)
-		done(time.Second)
+		s.p.store.Transfer(s.shard.id, next.To)
+		s.pause(200 * time.Millisecond)
 	case leadership.Follow:
-		if s.accept(next.Epoch) {
-			s.follow(f, next)
-			s.core.OnFollowing(next.Epoch)
-		}
-		done(passDelay)
+		s.follow(f, next)
 	case leadership.Lead:
-		s.lead(f, next, done)
+		s.lead(f, next)
 	case leadership.Confirm:
-		s.members = f.Descriptor
-		before := s.committed
-		s.await(next.Epoch, done, func() bool { return s.enough() >= before }, func() { s.core.OnConfirmed(next.Epoch, f.Descriptor.Generation) })
-	case leadership.Yield:
-		s.open = false
-		s.await(next.Epoch, done, func() bool {
-			return s.p.store.Now() >= s.until || s.synced[next.To] >= len(s.disk().log) && s.committed == len(s.disk().log)
-		}, func() {
-			if at := s.disk().position(); s.p.store.Now() < s.until {
-				s.core.OnYielded(next.Epoch, &at)
-			} else {
-				s.core.OnYielded(next.Epoch, nil)
-				s.successor, s.until = 0, 0
+		s.call(shardTimeout, func(c *shardCopy, reply func(error)) { c.confirm(s.goal(f), reply) }, s.begin(func(err error) {
+			if err == nil {
+				s.core.OnConfirmed(next.Epoch, f.Descriptor.Generation)
 			}
-		})
+		}))
+	case leadership.Yield:
+		s.yield(next)
 	}
 }
 
-const fencePause = 50 * time.Millisecond
-
-// accept refuses lower epochs, and ends what a lower epoch began.
-func (s *shardServer) accept(epoch uint64) bool {
-	d := s.disk()
-	if epoch > d.epoch {
-		d.epoch = epoch
-		s.leads, s.open = false, false
-		s.following++
-	}
-	return epoch == d.epoch
-}
-
-// fence asks the nodes of some replicas what they hold.
-func (s *shardServer) fence(f leadership.Facts, next leadership.Step) {
-	w, from := s.p.n.w, s.p.n.i
-	for _, id := range next.Replicas {
-		to := w.node(base.NodeID(desc.Replica(f.Descriptor, id).GetNodeId()))
-		answer := func(h leadership.Held) {
-			s.core.OnHeld(next.Epoch, id, h)
+// begin starts a step, and returns the function that ends it. That calls then, unless the step was cancelled.
+func (s *shardServer) begin(then func(error)) (end func(error)) {
+	s.busy = true
+	step := s.steps
+	return func(err error) {
+		if s.steps != step {
+			return
+		}
+		s.steps++
+		s.busy = false
+		if then(err); err != nil {
+			s.pause(2 * shardRetry)
+		} else {
 			s.wake()
 		}
-		if to.i == from {
-			if h, ok := s.held(id, f.Term, next.Epoch); ok {
-				answer(h)
+	}
+}
+
+func (s *shardServer) pause(d time.Duration) {
+	end := s.begin(func(error) {})
+	s.p.later(d, func() { end(nil) })
+}
+
+func (s *shardServer) call(timeout time.Duration, at func(*shardCopy, func(error)), done func(error)) {
+	s.p.call(timeout, func(db *database, reply func(error)) { at(db.copies[s.shard.number], reply) }, done)
+}
+
+// fence asks some replicas what they hold, until the answers suffice or it is time to ask again.
+func (s *shardServer) fence(f leadership.Facts, next leadership.Step) {
+	n, w := s.p.n, s.p.n.w
+	step, left, end := s.steps, len(next.Replicas), s.begin(func(error) {})
+	s.p.later(time.Second, func() { end(errDeadline) })
+	for _, id := range next.Replicas {
+		answer := func(h leadership.Held, err error) {
+			if s.steps != step {
+				return
 			}
+			w.tracef("%s %s shard: replica %d holds %+v, error %v", n.id, s.shard.id, id, h, err)
+			if err == nil && h.Check(f.Descriptor) == nil {
+				s.core.OnHeld(next.Epoch, id, h)
+			} else if id == f.Replica {
+				s.core.OnOwnFenceFailed(next.Epoch)
+			}
+			if left--; s.core.Next(f).Action != leadership.Fence {
+				end(nil)
+			} else if left == 0 {
+				end(errRefused)
+			}
+		}
+		to := w.node(base.NodeID(desc.Replica(f.Descriptor, id).GetNodeId()))
+		if to == n {
+			s.onFence(id, f.Term, answer)
 			continue
 		}
-		w.net.send(from, to.i, classControl, 64, func() {
+		reply := func(h leadership.Held, err error) {
+			w.net.send(to.i, n.i, classControl, 64, func() { s.p.do(func() { answer(h, err) }) })
+		}
+		w.net.send(n.i, to.i, classControl, 64, func() {
 			if q := to.process; q != nil {
-				q.do(func() {
-					if h, ok := q.shards.held(id, f.Term, next.Epoch); ok {
-						w.net.send(to.i, from, classControl, 64, func() { s.p.do(func() { answer(h) }) })
-					}
-				})
+				q.do(func() { q.shardOf(s.shard.id).onFence(id, f.Term, reply) })
 			}
 		})
 	}
 }
 
-// held is what Shards.Fence does on the called node.
-func (s *shardServer) held(id base.ReplicaID, term, epoch uint64) (leadership.Held, bool) {
+func (s *shardServer) onFence(id base.ReplicaID, term uint64, answer func(leadership.Held, error)) {
+	var held leadership.Held
 	f, ok := s.facts()
-	if !ok || f.Replica != id || f.Term != term {
-		return leadership.Held{}, false
+	if !ok || s.removed || f.Replica != id || f.Term != term {
+		answer(held, errRefused)
+		return
 	}
-	d := s.disk()
-	if d.replica != id {
-		*d = shardDisk{replica: id, had: d.had}
-		s.core, s.leads = leadership.Copy{}, false
-	}
-	switch {
-	case !s.accept(epoch) || !d.exists && d.had == id || d.lost && d.floor == nil:
-		return leadership.Held{}, false
-	case d.lost:
-		return leadership.Held{Position: *d.floor}, true
-	}
-	return leadership.Held{Position: d.position(), Whole: true}, true
+	s.claim.user = id
+	epoch, had := leadership.Epoch(f.Descriptor, term), s.claim.had == id
+	s.call(shardTimeout, func(c *shardCopy, reply func(error)) {
+		var err error
+		held, err = c.fence(epoch, had)
+		s.shard.onAccepted(c, epoch)
+		reply(err)
+	}, func(err error) { answer(held, err) })
 }
 
-func (s *shardServer) propose(f leadership.Facts, l *metapb.ShardLeader, done func(time.Duration)) {
+func (s *shardServer) propose(f leadership.Facts, l *metapb.ShardLeader) {
 	data, err := proto.Marshal(&kvpb.Command{Body: &kvpb.Command_SetShardLeader{SetShardLeader: &kvpb.SetShardLeader{Leader: l}}})
 	if err != nil {
 		panic(err)
 	}
-	s.p.store.Enqueue(raftgroup.Proposal{Range: shardRange, Data: data, Term: f.Term}, s.p.store.Now().Add(time.Second), func(_ proto.Message, err error) {
-		s.p.callbacks = append(s.p.callbacks, func() {
-			if err != nil {
-				done(fencePause)
-				return
-			}
-			done(passDelay)
-		})
+	end := s.begin(func(error) {})
+	s.p.store.Enqueue(raftgroup.Proposal{Range: s.shard.id, Data: data, Term: f.Term}, s.p.store.Now().Add(shardTimeout), func(_ proto.Message, err error) {
+		s.p.callbacks = append(s.p.callbacks, func() { end(err) })
 	})
 }
 
-func (s *shardServer) lead(f leadership.Facts, next leadership.Step, done func(time.Duration)) {
-	d := s.disk()
-	if !s.accept(next.Epoch) {
-		done(fencePause)
-		return
-	}
-	d.exists, d.had = true, f.Replica
-	if !s.leads {
-		d.log = append(d.log, shardRecord{epoch: next.Epoch})
-		s.leads, s.first, s.synced, s.committed = true, len(d.log), map[base.ReplicaID]int{}, 0
-	}
-	s.members, s.term = f.Descriptor, f.Term
-	s.await(next.Epoch, done, func() bool { return s.enough() >= s.first }, func() {
-		s.core.OnLeading(next.Epoch, f.Descriptor.Generation)
-		s.open, s.committed = s.core.Serves(f), max(s.committed, s.enough())
-		s.p.n.w.count("shard leaders")
-		s.keepAwake(next.Epoch)
-	})
-}
-
-// await waits until the condition holds, while the storage leads at the epoch.
-func (s *shardServer) await(epoch uint64, done func(time.Duration), condition func() bool, then func()) {
-	look := func() bool {
-		switch {
-		case !s.leads || s.disk().epoch != epoch:
-			done(fencePause)
-			return true
-		case !condition():
-			return false
-		}
-		then()
-		done(passDelay)
-		return true
-	}
-	if !look() {
-		s.waits = append(s.waits, look)
-		s.lookAgain()
-	}
-}
-
-// lookAgain checks the waiting calls from time to time, because their conditions depend on the clock, too.
-func (s *shardServer) lookAgain() {
-	s.p.later(fencePause, func() {
-		s.progress()
-		if len(s.waits) > 0 {
-			s.lookAgain()
-		}
-	})
-}
-
-// progress records what is committed, and continues the calls that waited for it.
-func (s *shardServer) progress() {
-	if c := s.enough(); s.leads && c >= s.first {
-		s.committed = max(s.committed, c)
-	}
-	waits := s.waits
-	s.waits = nil
-	for _, look := range waits {
-		if !look() {
-			s.waits = append(s.waits, look)
-		}
-	}
-}
-
-// enough returns how much of the log enough members have.
-func (s *shardServer) enough() int {
-	if !s.leads {
-		return 0
-	}
-	out := len(s.disk().log)
-	for _, inNew := range []bool{true, false} {
-		var has []int
-		for _, r := range s.members.Replicas {
-			n, o := desc.Votes(r.Role)
-			switch {
-			case inNew && !n, !inNew && !o:
-			case base.ReplicaID(r.ReplicaId) == s.disk().replica:
-				has = append(has, len(s.disk().log))
-			default:
-				has = append(has, s.synced[base.ReplicaID(r.ReplicaId)])
-			}
-		}
-		slices.Sort(has)
-		out = min(out, has[(len(has)-1)/2])
-	}
-	return out
-}
-
-// follow copies the leader's log, a few records at a time, until a later epoch is accepted.
 func (s *shardServer) follow(f leadership.Facts, next leadership.Step) {
-	d := s.disk()
-	if !d.exists {
-		d.exists, d.lost = true, d.had == f.Replica
-	}
-	d.had = f.Replica
-	s.leads, s.open = false, false
-	s.following++
-	s.pull(s.following, next.Epoch, base.NodeID(next.Leader.NodeId), f.Replica)
-}
-
-const shardPull = 10 * time.Millisecond
-
-func (s *shardServer) pull(attempt int, epoch uint64, leader base.NodeID, self base.ReplicaID) {
-	w, n, to := s.p.n.w, s.p.n, s.p.n.w.node(leader)
-	if s.following != attempt {
-		return // replaced
-	}
-	s.p.later(shardPull, func() { s.pull(attempt, epoch, leader, self) })
-	mine := slices.Clone(s.disk().log[max(0, len(s.disk().log)-shardBatch):])
-	have := len(s.disk().log)
-	w.net.send(n.i, to.i, classControl, 64, func() {
-		if q := to.process; q != nil {
-			q.do(func() { q.shards.answerPull(n, epoch, self, have, mine) })
+	goal, had := s.goal(f), s.claim.had == f.Replica
+	*s.claim = shardClaim{f.Replica, f.Replica}
+	s.call(shardTimeout, func(c *shardCopy, reply func(error)) {
+		goal.Lost = had && !c.exists
+		reply(c.follow(goal))
+		s.shard.onAccepted(c, next.Epoch)
+	}, s.begin(func(err error) {
+		if err == nil {
+			s.core.OnFollowing(next.Epoch)
 		}
-	})
+	}))
 }
 
-// shardBatch is the number of records that a follower and its leader compare at once.
-const shardBatch = 8
-
-// answerPull sends a follower the records that it lacks. have is the length of its log, and mine its last records.
-func (s *shardServer) answerPull(from *node, epoch uint64, replica base.ReplicaID, have int, mine []shardRecord) {
-	d := s.disk()
-	if !s.leads || d.epoch != epoch {
-		return
-	}
-	start := have - len(mine)
-	same := have // length of the common part
-	for same > start && (same > len(d.log) || d.log[same-1] != mine[same-1-start]) {
-		same--
-	}
-	known := same > start || start == 0 // otherwise the follower drops what it sent, and asks again
-	records := slices.Clone(d.log[same:min(len(d.log), same+shardBatch)])
-	at := d.position()
-	w := s.p.n.w
-	w.net.send(s.p.n.i, from.i, classControl, 64, func() {
-		if q := from.process; q != nil {
-			q.do(func() { q.shards.receive(s.p, epoch, replica, same, known, records, at) })
+func (s *shardServer) lead(f leadership.Facts, next leadership.Step) {
+	s.call(time.Hour, func(c *shardCopy, reply func(error)) { c.lead(s.goal(f), reply) }, s.begin(func(err error) {
+		if err != nil {
+			s.onStorageEnded()
+			return
 		}
-	})
+		s.claim.had = f.Replica
+		if s.core.OnLeading(next.Epoch, f.Descriptor.Generation); s.core.Serves(f) {
+			s.p.n.w.count("shard leaders")
+			s.setServing(lending.Right{Shard: s.shard.number, Epoch: next.Epoch, Term: f.Term})
+		}
+	}))
 }
 
-func (s *shardServer) receive(leader *process, epoch uint64, replica base.ReplicaID, same int, known bool, records []shardRecord, at leadership.Position) {
-	d := s.disk()
-	if d.epoch != epoch || s.leads || d.replica != replica || same > len(d.log) {
-		return
-	}
-	if d.lost && d.floor == nil {
-		d.floor = &at
-	}
-	d.log = d.log[:same]
-	if !known {
-		return
-	}
-	d.log = append(d.log, records...)
-	if d.lost && d.position().Compare(*d.floor) >= 0 {
-		d.lost, d.floor = false, nil
-	}
-	synced, w := len(d.log), s.p.n.w
-	s.p.later(w.plan.Disk.Sync, func() {
-		w.net.send(s.p.n.i, leader.n.i, classControl, 64, func() {
-			leader.do(func() {
-				if l := leader.shards; l.leads && l.disk().epoch == epoch {
-					l.synced[replica] = max(l.synced[replica], synced)
-					l.progress()
-				}
-			})
+func (s *shardServer) yield(next leadership.Step) {
+	s.setServing(lending.Right{})
+	var at leadership.Position
+	s.call(shardTimeout, func(c *shardCopy, reply func(error)) {
+		c.yield(next.Epoch, uint64(next.To), func(err error) {
+			at = c.log.position()
+			reply(err)
 		})
-	})
+	}, s.begin(func(err error) {
+		if err != nil {
+			s.p.n.w.count("shard hand-overs taken back")
+			s.until = 0
+			s.core.OnYielded(next.Epoch, nil)
+			return
+		}
+		s.p.n.w.count("shard hand-overs")
+		s.core.OnYielded(next.Epoch, &at)
+	}))
 }
 
-// keepAwake keeps the leader's range from hibernating, as node/shards does.
-func (s *shardServer) keepAwake(epoch uint64) {
-	w := s.p.n.w
-	if !s.open || s.disk().epoch != epoch {
-		return
+func (s *shardServer) drop() {
+	user := s.claim.user
+	s.call(shardTimeout, func(c *shardCopy, reply func(error)) {
+		if user != 0 {
+			c.stop()
+			*c.shardDisk = shardDisk{}
+			s.shard.checkDropped(c, user)
+		}
+		reply(nil)
+	}, s.begin(func(err error) {
+		if err == nil {
+			*s.claim, s.core, s.removed = shardClaim{}, leadership.Copy{}, false
+		}
+	}))
+}
+
+// goal translates the descriptor for the database, whose only notification is a failure.
+func (s *shardServer) goal(f leadership.Facts) shard.Copy {
+	leader := f.Descriptor.ShardLeader
+	goal := shard.Copy{
+		Replica: uint64(f.Replica), Epoch: shard.Epoch(leader.Epoch), Leader: shard.Member{Node: leader.NodeId}, Generation: f.Descriptor.Generation,
+		Leads:  func() bool { return s.shard.entitled(s.p.n) == leader.Epoch },
+		Notify: func() { s.p.later(shardRetry, s.onStorageEnded) },
 	}
-	s.p.store.KeepAwake(shardRange)
-	every := w.plan.HibernateAfter / 4
-	if every == 0 {
-		every = store.HibernateAfter / 4
+	for _, r := range f.Descriptor.Replicas {
+		inNew, inOld := desc.Votes(r.Role)
+		goal.Members = append(goal.Members, shard.Member{Replica: r.ReplicaId, Voter: inNew || inOld, Joining: inNew && !inOld, Leaving: inOld && !inNew})
 	}
-	s.p.later(every, func() { s.keepAwake(epoch) })
+	return goal
 }
 
-// mayServe reports whether the copy may serve clients now.
-func (s *shardServer) mayServe() bool {
-	l, ok := s.p.store.Lease(shardRange)
-	return ok && s.open && s.leads && l.Term() == s.term
-}
-
-// observe adds what the storage reports to the observations of the range's leader.
+// observe adds the database's status to the observations of the range's leader.
 func (s *shardServer) observe(st *raftgroup.Status, seen change.Observed) change.Observed {
-	f, ok := s.facts()
-	if !ok || !s.core.Confirmed(f) {
+	db := s.p.n.db
+	f := leadership.Facts{Descriptor: st.Descriptor, Replica: st.Replica, Term: st.Term, Leads: true}
+	if !s.core.Confirmed(f) || db == nil || db.pauses > 0 || db.copies[s.shard.number].leader == nil {
 		seen.Blocked = "the shard's leader is not ready"
 		return seen
 	}
+	c := db.copies[s.shard.number]
 	for _, r := range st.Descriptor.Replicas {
-		if id := base.ReplicaID(r.ReplicaId); id != st.Replica && s.synced[id]+shardBatch < len(s.disk().log) {
+		if id := base.ReplicaID(r.ReplicaId); id != st.Replica && c.leader.acked[r.ReplicaId] < max(c.leader.first, len(c.log)-shardBatch) {
 			seen.Lagging = append(seen.Lagging, id)
 		}
 	}
@@ -436,134 +373,32 @@ func (s *shardServer) observe(st *raftgroup.Status, seen change.Observed) change
 
 func (s *shardServer) handOver(to base.ReplicaID) {
 	if s.p.store.Now() >= s.until {
-		s.successor, s.until = to, s.p.store.Now().Add(5*time.Second)
+		s.successor, s.until = to, s.p.store.Now().Add(shardTimeout)
 		s.wake()
 	}
 }
 
-// shardClients is the number of clients of the shard.
-const shardClients = 2
-
-// startShardClients starts the clients. Each sends one request at a time, to any node.
-func (w *world) startShardClients() {
-	if w.shards == nil {
-		return
-	}
-	for i := range shardClients {
-		w.shardRequest(w.stream("shard client " + string(rune('a'+i))))
-	}
-	w.loseShardCopies(w.stream("lost shard copies"))
-}
-
-func (w *world) shardRequest(r *base.Rand) {
-	if w.clientsStopped {
-		if w.shards.idle++; w.shards.idle == shardClients {
-			w.tracef("the shard's clients have ended")
-		}
-		return
-	}
-	h := w.shards
-	covered, to, write := h.covered, w.nodes[r.Int63n(int64(len(w.nodes)))], uint64(0)
-	if r.Int63n(2) == 0 {
-		h.writes++
-		write = h.writes
-	}
-	ended := false
-	next := func(pause time.Duration) {
-		if !ended {
-			ended = true
-			w.queue.put(w.now+pause, func() { w.shardRequest(r) })
-		}
-	}
-	w.queue.put(w.now+time.Second, func() { next(0) }) // no answer: the outcome is unknown
-	me := w.net.clients()
-	answer := func(length int, last uint64) { // 0: refused
+// sendToShard sends a request to the copy that served the last one, and after a refusal to the other nodes in turn.
+func (c *client) sendToShard(op *linearizability.Op, giveUp time.Duration, answer func(proto.Message, error)) {
+	w, me, to := c.w, c.w.net.clients(), c.w.nodes[c.route%len(c.w.nodes)]
+	c.route++ // unless it answers
+	reply := func(m proto.Message, err error) {
 		w.net.send(to.i, me, classControl, 64, func() {
-			if length > 0 && !ended {
-				h.check(w, write > 0, covered, length, last)
+			if err == nil {
+				w.count("shard requests served")
+				c.route = to.i
 			}
-			next(exponential(r, w.plan.Think) + time.Millisecond)
+			if err != errNotServed || w.now >= giveUp {
+				answer(m, err)
+				return
+			}
+			w.queue.put(w.now+base.RetryMin, func() { c.sendToShard(op, giveUp, answer) })
 		})
 	}
 	w.net.send(me, to.i, classControl, 64, func() {
-		if p := to.process; p != nil {
-			p.do(func() { p.shards.serve(write, answer) })
-		} else {
-			answer(0, 0)
+		if to.db == nil {
+			reply(nil, errNotServed)
 		}
-	})
-}
-
-// serve serves a write, or a read for write 0.
-func (s *shardServer) serve(write uint64, answer func(length int, last uint64)) {
-	if !s.mayServe() {
-		answer(0, 0)
-		return
-	}
-	w, d := s.p.n.w, s.disk()
-	if d.epoch < w.shards.epoch {
-		w.violate("one copy of a shard serves", "%s serves at epoch %d, after another copy has served at epoch %d", s.p.n.id, d.epoch, w.shards.epoch)
-	}
-	w.shards.epoch = d.epoch
-	if write > 0 {
-		d.log = append(d.log, shardRecord{d.epoch, write})
-		end, epoch := len(d.log), d.epoch
-		s.waits = append(s.waits, func() bool {
-			if s.committed >= end && s.leads && d.epoch == epoch {
-				w.count("shard writes")
-				answer(end, write)
-				return true
-			}
-			return !s.leads || d.epoch != epoch // the outcome is unknown
-		})
-		return
-	}
-	length := s.committed
-	last := d.log[length-1].write
-	s.p.later(s.p.n.descheduledFor(), func() {
-		if s.mayServe() {
-			w.count("shard reads")
-			answer(length, last)
-		} else {
-			answer(0, 0)
-		}
-	})
-}
-
-// check checks a response. covered is the longest log in a response before the request was sent.
-func (h *shardHistory) check(w *world, write bool, covered, length int, last uint64) {
-	switch known, ok := h.records[length]; {
-	case length < covered || write && length == covered:
-		w.violate("shard is linearizable", "a response covers %d records, although %d were covered before the request", length, covered)
-	case ok && known != last:
-		w.violate("shard is linearizable", "record %d is write %d, and was write %d before", length, last, known)
-	}
-	h.records[length] = last
-	h.covered = max(h.covered, length)
-}
-
-// loseShardCopies deletes the data of a copy now and then, while its node is down and all others are complete.
-func (w *world) loseShardCopies(r *base.Rand) {
-	w.queue.put(w.now+between(r, 100*time.Millisecond, time.Second), func() {
-		if w.clientsStopped {
-			return
-		}
-		w.loseShardCopies(r)
-		d := w.newest(w.byID[shardRange])
-		var lost *node
-		for _, rep := range d.Replicas {
-			n := w.node(base.NodeID(rep.NodeId))
-			if n.process == nil && lost == nil {
-				lost = n
-			} else if c := n.shard; c.replica != base.ReplicaID(rep.ReplicaId) || !c.exists || c.lost {
-				return
-			}
-		}
-		if lost == nil || len(d.Replicas) < 3 || !lost.shard.exists {
-			return
-		}
-		w.count("shard copies lost")
-		w.tracef("%s loses its copy of the shard", lost.id)
-		lost.shard = shardDisk{replica: lost.shard.replica, had: lost.shard.had}
+		to.db.do(func() { to.db.copies[c.r.shard.number].serve(op, reply) })
 	})
 }

@@ -41,6 +41,9 @@ func (t *tiling) checkNode(p *process) {
 			if t.committed[id] = v.Descriptor; old != nil {
 				t.w.rules.checkReplicaChange(old, v.Descriptor)
 			}
+			if s := p.shardOf(id); s != nil {
+				s.shard.checkQuorums()
+			}
 			news = news || old == nil || !desc.SameSpan(old, v.Descriptor)
 		}
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/engine/enginetest"
@@ -27,7 +28,7 @@ type world struct {
 	queue          queue
 	nodes          []*node
 	net            *network
-	ranges         []*rangeInfo // first the clients' ranges, then the index, then ranges created by splits
+	ranges         []*rangeInfo // first the clients' ranges and shards, then the index, then ranges created by splits
 	subsumed       []*rangeInfo
 	merged         map[base.RangeID]bool
 	onSubsumed     []func(left *rangeInfo, at []byte) bool // called when the next range is subsumed
@@ -44,6 +45,7 @@ type world struct {
 	clientsStopped   bool                           // clients send no new requests
 	opsLeft          int
 	snapshotCuts     int    // number of active faults that break snapshot streams
+	copyFailures     int    // number of active faults that break new copies of shards
 	stepRepeats      int    // number of active faults that repeat replica changes
 	publishRepeats   int    // number of active faults that publish old descriptors again
 	extraClients     int    // number of clients created by faults
@@ -54,7 +56,7 @@ type world struct {
 	sys        *systemTable // nil in runs without schedulers
 	mergeGoals map[base.RangeID]mergeGoal
 	placements placementHistory
-	shards     *shardHistory // nil in runs without a shard
+	shards     []*shardInfo
 }
 
 // rangeInfo describes a range and the workload on it.
@@ -67,6 +69,7 @@ type rangeInfo struct {
 	workload     linearizability.Workload
 	history      *linearizability.History
 	clients      []*client
+	shard        *shardInfo // nil unless the range stands for a shard
 
 	usesWatches, usesLeases bool // whether the workload uses watches, client leases
 }
@@ -97,9 +100,8 @@ func newWorld(p *Plan, trace io.Writer) *world {
 	for i := range p.Ranges {
 		w.addRange(base.RangeDefault+base.RangeID(i), base.KeyspaceDefault+base.KeyspaceID(i), p.Workload[i])
 	}
-	if p.Shards {
-		w.shards = &shardHistory{records: make(map[int]uint64)}
-		w.addRange(shardRange, base.KeyspaceID(shardRange).AsManaged(), "")
+	for _, workload := range p.Shards {
+		w.addShard(workload)
 	}
 	w.meta = w.addRange(base.RangeMeta, base.KeyspaceMeta, "")
 	w.rules.tiling = newTiling(w)
@@ -162,6 +164,7 @@ func (w *world) discoverRange(d *metapb.RangeDescriptor) {
 
 func (w *world) addNode(i int) {
 	n := &node{w: w, i: i, id: base.NodeID(i + 1), rand: w.stream(fmt.Sprintf("node %d", i)), clock: newClock(ClockPlan{})}
+	n.storage = storage{disks: make([]shardDisk, len(w.shards)), claims: make([]shardClaim, len(w.shards)), rights: make(agentwire.Rights, 1+len(w.shards))}
 	n.wall = n.clock
 	if i < len(w.plan.Clock) {
 		n.clock = newClock(w.plan.Clock[i])
@@ -267,7 +270,6 @@ func (w *world) run() {
 	for _, r := range w.ranges {
 		w.addClients(r)
 	}
-	w.startShardClients()
 	if w.sys != nil {
 		w.sys.stepOperations()
 	}
