@@ -156,9 +156,9 @@ func (c *Copy) Next(f Facts) Step {
 	return Step{}
 }
 
-// follow lets the copy follow the leader of the present epoch.
+// follow lets the copy follow the leader of the present term. An earlier leader may have been fenced by a copy that has lost its disk since.
 func (c *Copy) follow(f Facts, last *metapb.ShardLeader) Step {
-	if last == nil || last.Closed || last.Epoch <= c.following || last.ReplicaId == uint64(f.Replica) {
+	if last == nil || last.Closed || last.Epoch <= c.following || last.Epoch < Epoch(f.Descriptor, f.Term) || last.ReplicaId == uint64(f.Replica) {
 		return Step{}
 	}
 	return Step{Action: Follow, Epoch: last.Epoch, Leader: last}
@@ -196,35 +196,37 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 	return Step{Action: Fence, Epoch: c.epoch, Replicas: missing, Reason: wait}
 }
 
-// choose returns the replica whose copy may lead, or what it waits for. The local copy is preferred.
+// choose returns the replica whose copy may lead, or what it waits for: the most advanced whole copy, once a majority has reported no more than it holds. The
+// local copy is preferred. An outgoing voter may lead too, because no other copy may have its writes.
 func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 	var most Position
-	for id, h := range c.held {
-		if c.counts(f, id) && h.Position.Compare(most) > 0 {
-			most = h.Position
+	for _, r := range f.Descriptor.Replicas { // in the order of their ids
+		id := base.ReplicaID(r.ReplicaId)
+		h := c.held[id]
+		if order := h.Position.Compare(most); c.counts(f, id) && h.Whole && (best == 0 || order > 0 || order == 0 && id == f.Replica) {
+			best, most = id, h.Position
 		}
 	}
 	for _, inNew := range []bool{true, false} {
-		voters, answers := 0, 0
+		voters, answers, covered := 0, 0, 0
 		for _, r := range f.Descriptor.Replicas {
 			n, o := desc.Votes(r.Role)
 			if inNew && !n || !inNew && !o {
 				continue
 			}
 			voters++
-			if c.counts(f, base.ReplicaID(r.ReplicaId)) {
+			if h, ok := c.held[base.ReplicaID(r.ReplicaId)]; ok {
 				answers++
+				if h.Position.Compare(most) <= 0 {
+					covered++
+				}
 			}
 		}
-		if 2*answers <= voters {
+		switch majority := voters/2 + 1; {
+		case answers < majority:
 			return 0, fmt.Sprintf("only %d of %d copies have reported what they hold", answers, voters)
-		}
-	}
-	for _, r := range f.Descriptor.Replicas { // in the order of their ids
-		id := base.ReplicaID(r.ReplicaId)
-		inNew, _ := desc.Votes(r.Role)
-		if h := c.held[id]; inNew && c.counts(f, id) && h.Whole && h.Position == most && (best == 0 || id == f.Replica) {
-			best = id
+		case covered < majority:
+			best = 0
 		}
 	}
 	return best, "the copies that hold most are not complete"

@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
 )
@@ -38,6 +39,44 @@ func TestImpossiblePositionsAreRejected(t *testing.T) {
 		last := &metapb.ShardLeader{Epoch: 7, Closed: c.closed, Position: &metapb.ShardPosition{Epoch: 7, Offset: 100}}
 		if err := (leadership.Held{Position: c.at}).Check(&metapb.RangeDescriptor{Recovery: c.recovery, ShardLeader: last}); (err == nil) != c.valid {
 			t.Errorf("%s: got error %v, want valid %t", c.name, err, c.valid)
+		}
+	}
+}
+
+// Waiting would last forever in these cases: only a leader completes a partial copy, or ends a joint configuration.
+func TestChoice(t *testing.T) {
+	const voter, incoming, outgoing = metapb.ReplicaRole_REPLICA_ROLE_VOTER, metapb.ReplicaRole_REPLICA_ROLE_INCOMING, metapb.ReplicaRole_REPLICA_ROLE_OUTGOING
+	type answer struct {
+		role   metapb.ReplicaRole
+		offset uint64
+		whole  bool
+	}
+	for name, c := range map[string]struct {
+		answers []answer
+		want    leadership.Action
+	}{
+		"a partial copy reports more than a majority": {[]answer{{voter, 5, true}, {voter, 5, true}, {voter, 9, false}}, leadership.Propose},
+		"an outgoing voter holds most":                {[]answer{{incoming, 5, true}, {outgoing, 9, true}}, leadership.Transfer},
+	} {
+		f := leadership.Facts{Descriptor: &metapb.RangeDescriptor{}, Replica: 1, Term: 7, Leads: true}
+		var core leadership.Copy
+		for i, a := range c.answers {
+			f.Descriptor.Replicas = append(f.Descriptor.Replicas, &metapb.Replica{ReplicaId: uint64(i + 1), Role: a.role})
+			core.Next(f)
+			core.OnHeld(7, base.ReplicaID(i+1), leadership.Held{Position: leadership.Position{Epoch: 6, Offset: a.offset}, Whole: a.whole})
+		}
+		if got := core.Next(f); got.Action != c.want {
+			t.Errorf("%s: got %+v, want action %d", name, got, c.want)
+		}
+	}
+}
+
+// The copy may have answered Fence(8) and lost its disk since. It must not acknowledge the last writes of epoch 7.
+func TestCopyDoesNotFollowLeaderOfEarlierTerm(t *testing.T) {
+	d := &metapb.RangeDescriptor{ShardLeader: &metapb.ShardLeader{Epoch: 7, ReplicaId: 2}}
+	for term, want := range map[uint64]leadership.Action{7: leadership.Follow, 8: leadership.Rest} {
+		if got := new(leadership.Copy).Next(leadership.Facts{Descriptor: d, Replica: 1, Term: term}); got.Action != want {
+			t.Errorf("term %d: got %+v, want action %d", term, got, want)
 		}
 	}
 }

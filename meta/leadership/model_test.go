@@ -19,8 +19,8 @@ var (
 	firstRun = flag.Uint64("first", 1, "seed of the first run")
 )
 
-// TestModel runs the copies of one shard with a simple database, in random order: elections, crashes, lost answers, moves, and hand-overs. It checks the
-// guarantees: one copy serves at most, and each leader has every write that was acknowledged before it served.
+// TestModel runs the copies of one shard with a simple database, in random order: elections, crashes, lost answers, moves, and hand-overs. It checks that
+// each leader has every write that was acknowledged before it served. Leases are left to the simulator.
 func TestModel(t *testing.T) {
 	seen := map[string]int{}
 	for seed := *firstRun; seed < *firstRun+uint64(*runs); seed++ {
@@ -160,14 +160,13 @@ func (w *model) step() {
 			w.waits = append(w.waits, f)
 		}
 	}
-	w.check()
 }
 
 // elect lets a voter win an election: the given one, or any.
 func (w *model) elect(to base.NodeID) {
 	var voters []base.NodeID
 	for _, r := range w.now.Replicas {
-		if inNew, _ := desc.Votes(r.Role); inNew {
+		if votes(r) {
 			voters = append(voters, base.NodeID(r.NodeId))
 		}
 	}
@@ -595,21 +594,6 @@ func (w *model) move() {
 				w.note("n%d: %s: %s", n.id, step.Reason, desc.Format(w.now))
 			}
 		})
-	}
-}
-
-// check checks that one copy serves at most.
-func (w *model) check() {
-	serving := 0
-	for _, n := range w.nodes[1:] {
-		for _, c := range n.copies {
-			if w.serves(n, c) {
-				serving++
-			}
-		}
-	}
-	if serving > 1 {
-		w.fail("%d copies serve", serving)
 	}
 }
 
