@@ -58,6 +58,7 @@ func (n *node) startDatabase() {
 	n.db = &database{n: n}
 	for i, s := range n.w.shards {
 		n.db.copies = append(n.db.copies, &shardCopy{shardDisk: &n.disks[i], db: n.db, shard: s, pulls: map[uint64]pull{}})
+		s.checkStored(n.db.copies[i], n.disks[i].epoch)
 	}
 }
 

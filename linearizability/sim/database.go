@@ -164,7 +164,9 @@ func (c *shardCopy) lead(goal shard.Copy, done func(error)) {
 	l := c.leader
 	before := max(l.first, l.committed)
 	c.await(func() bool { return c.quorum() >= before }, func(err error) {
-		l.open = err == nil
+		if l.open = err == nil; l.open {
+			c.shard.onAcknowledged(c.log[:l.applied]) // any read would return it
+		}
 		done(err)
 	})
 }

@@ -105,10 +105,10 @@ func (s *shardInfo) checkAppend(c *shardCopy) {
 	s.checkStored(c, at.Epoch)
 }
 
-// checkStored checks a copy that has stored data from the leader of an epoch.
+// checkStored checks a copy that has started, or stored data from the leader of an epoch.
 func (s *shardInfo) checkStored(c *shardCopy, epoch uint64) {
 	if accepted := s.accepted[c.db.n]; min(epoch, c.epoch) < accepted {
-		s.w.violate(ruleFence, "%s: %s has accepted epoch %d, but stores data of epoch %d, and refuses only epochs below %d", s.id, c.db.n.id, accepted, epoch, c.epoch)
+		s.w.violate(ruleFence, "%s: %s has accepted epoch %d, but does not refuse epoch %d", s.id, c.db.n.id, accepted, min(epoch, c.epoch))
 	}
 	s.checkQuorums()
 }
