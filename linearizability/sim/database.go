@@ -75,9 +75,10 @@ type pull struct {
 }
 
 const (
-	shardBatch = 8                      // records per message; a follower that lacks more than two messages is copied again
-	copyBatch  = 4 * shardBatch         // records per message of a new copy
-	pullRetry  = 400 * time.Millisecond // after a lost message
+	shardBatch   = 8                      // records per message; a follower that lacks more than two messages is copied again
+	copyBatch    = 4 * shardBatch         // records per message of a new copy
+	recopyEpochs = 4                      // followers are copied again in every so many epochs, as in a database that cannot rewind
+	pullRetry    = 400 * time.Millisecond // after a lost message
 )
 
 var (
@@ -328,7 +329,7 @@ func (c *shardCopy) receive(p pull, log shardLog, source leadership.Position) {
 			w.count("shard copies built")
 			c.log, c.staging, c.partial, c.source = slices.Clip(log), nil, false, nil
 		}
-	case c.partial || len(log)-common > 2*shardBatch:
+	case c.partial || len(log)-common > 2*shardBatch || p.epoch%recopyEpochs == 0 && c.log.position().Epoch < p.epoch:
 		c.staging = log[:1] // an old copy stays until the new one is whole
 		if len(c.log) == 0 {
 			c.partial, c.source = true, &source

@@ -95,6 +95,13 @@ func (s *shardInfo) onAccepted(c *shardCopy, epoch uint64) {
 	s.accepted[c.db.n] = max(s.accepted[c.db.n], epoch)
 }
 
+// checkHeld checks that an answer to Fence does not outrank a write which the copy lacks.
+func (s *shardInfo) checkHeld(c *shardCopy, h leadership.Held) {
+	if h.Whole && h.Position.Compare(s.acked.position()) >= 0 && !c.log.hasPrefix(s.acked) {
+		s.w.violate(ruleNoLoss, "%s: %s reports %v, but lacks the writes up to %v", s.id, c.db.n.id, h.Position, s.acked.position())
+	}
+}
+
 // checkAppend checks a new record of a leader.
 func (s *shardInfo) checkAppend(c *shardCopy) {
 	at := c.log.position()

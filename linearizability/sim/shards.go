@@ -260,6 +260,7 @@ func (s *shardServer) onFence(id base.ReplicaID, term uint64, answer func(leader
 		var err error
 		held, err = c.fence(epoch, had)
 		s.shard.onAccepted(c, epoch)
+		s.shard.checkHeld(c, held)
 		reply(err)
 	}, func(err error) { answer(held, err) })
 }

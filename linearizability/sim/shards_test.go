@@ -10,7 +10,7 @@ import (
 
 var (
 	firstShardSeed = flag.Uint64("first-shard-seed", 1, "first seed of TestShardGuarantees")
-	shardSeeds     = flag.Uint64("shard-seeds", 8, "number of seeds of TestShardGuarantees")
+	shardSeeds     = flag.Uint64("shard-seeds", 30, "number of seeds of TestShardGuarantees")
 )
 
 // Busy shards suffer far more overlapping faults of the database than in drawn plans.
