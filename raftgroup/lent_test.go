@@ -82,6 +82,18 @@ func TestReplicaWithoutAgentCampaignsLast(t *testing.T) {
 	}
 }
 
+// A shard with one copy needs a new epoch after its database has restarted.
+func TestSoleVoterStartsNewTerm(t *testing.T) {
+	w := newLeaseWorldWith(t, nil, descriptor(leaseRange, 1))
+	l := w.leader(leaseRange)
+	before := l.gates[leaseRange].Term
+	l.ev.Admin = append(l.ev.Admin, Admin{Range: leaseRange, Transfer: 1})
+	w.run(3 * time.Second)
+	if w.mustLead(t, l); l.gates[leaseRange].Term == before {
+		t.Errorf("got term %d, want a later one", before)
+	}
+}
+
 func TestBasisIgnoresReplicaNumbers(t *testing.T) {
 	basis := func(leader base.ReplicaID, f map[uint64]Fortification) string {
 		v := &LeaseView{Replica: leader, fortifications: f}

@@ -278,8 +278,8 @@ func (l *Loop) admin(a *Admin) {
 	case a.Sent != nil:
 		l.snapshotSent(g, a.Sent)
 	case a.Transfer != 0 && a.Transfer == g.replica: // start a new term
-		if g.role == raft.StateLeader && !l.lent(g.id) {
-			l.stepDown(g, "asked for a new term")
+		if g.role == raft.StateLeader && !l.lent(g.id) && !l.stepDown(g, "asked for a new term") {
+			leaveTerm(g.rawNode)
 		}
 	case a.Transfer != 0:
 		if g.role == raft.StateLeader && g.mayLead(a.Transfer) && !l.lent(g.id) {

@@ -38,6 +38,13 @@ func abdicate(rn *raft.RawNode) {
 	}
 }
 
+// leaveTerm makes a leader a follower in the next term. Unlike abdicate, it also works for the only voter, which always has a quorum.
+//
+// Assumption: a MsgAppResp of a later term, sent from the append thread, changes only the role and the term.
+func leaveTerm(rn *raft.RawNode) {
+	_ = rn.Step(&raftpb.Message{Type: raftpb.MsgAppResp.Enum(), From: new(raft.LocalAppendThread), Term: new(rn.BasicStatus().GetTerm() + 1)})
+}
+
 // follow makes a new RawNode follow the leader of a term.
 //
 // Assumption: a heartbeat without a commit index changes only the leader and the term.
