@@ -43,12 +43,12 @@ func TestImpossiblePositionsAreRejected(t *testing.T) {
 	}
 }
 
-// Waiting would last forever in these cases: only a leader completes a partial copy, or ends a joint configuration.
+// The choice must not wait for partial or outgoing copies: only a leader completes a partial copy, or ends a joint configuration.
 func TestChoice(t *testing.T) {
 	const voter, incoming, outgoing = metapb.ReplicaRole_REPLICA_ROLE_VOTER, metapb.ReplicaRole_REPLICA_ROLE_INCOMING, metapb.ReplicaRole_REPLICA_ROLE_OUTGOING
 	type answer struct {
 		role   metapb.ReplicaRole
-		offset uint64
+		offset uint64 // 0: no answer
 		whole  bool
 	}
 	for name, c := range map[string]struct {
@@ -56,13 +56,17 @@ func TestChoice(t *testing.T) {
 		want    leadership.Action
 	}{
 		"a partial copy reports more than a majority": {[]answer{{voter, 5, true}, {voter, 5, true}, {voter, 9, false}}, leadership.Propose},
+		"half of the voters answer":                   {[]answer{{voter, 5, true}, {role: voter}}, leadership.Fence},
+		"only a majority of the new voters answers":   {[]answer{{voter, 5, true}, {incoming, 5, true}, {role: voter}, {role: outgoing}}, leadership.Fence},
 		"an outgoing voter holds most":                {[]answer{{incoming, 5, true}, {outgoing, 9, true}}, leadership.Transfer},
 	} {
 		f := leadership.Facts{Descriptor: &metapb.RangeDescriptor{}, Replica: 1, Term: 7, Leads: true}
 		var core leadership.Copy
 		for i, a := range c.answers {
 			f.Descriptor.Replicas = append(f.Descriptor.Replicas, &metapb.Replica{ReplicaId: uint64(i + 1), Role: a.role})
-			core.Next(f)
+			if core.Next(f); a.offset == 0 {
+				continue
+			}
 			core.OnHeld(7, base.ReplicaID(i+1), leadership.Held{Position: leadership.Position{Epoch: 6, Offset: a.offset}, Whole: a.whole})
 		}
 		if got := core.Next(f); got.Action != c.want {

@@ -376,6 +376,9 @@ func (w *model) storage(n *modelNode, f Facts, next Step, life int, done func(fu
 			c.exists, n.hadCopy[f.Replica] = true, true
 			if !c.leads {
 				c.leads, c.follows, c.synced = true, 0, map[base.ReplicaID]int{}
+				if c.first > 0 && c.members.ShardLeader.Epoch == next.Epoch {
+					w.fail("n%d starts epoch %d twice, so its positions are ambiguous", n.id, next.Epoch)
+				}
 				c.log = append(c.log, modelRecord{epoch: next.Epoch})
 				c.first = len(c.log)
 			}
@@ -587,6 +590,7 @@ func (w *model) move() {
 	case step.Transfer != 0:
 		n.successor = step.Transfer
 	case step.Propose != nil:
+		w.checkChange(c, f.Descriptor, step.Propose)
 		w.later(func() {
 			if w.term == f.Term && w.now.Generation == f.Descriptor.Generation {
 				w.now = step.Propose
@@ -594,6 +598,18 @@ func (w *model) move() {
 				w.note("n%d: %s: %s", n.id, step.Reason, desc.Format(w.now))
 			}
 		})
+	}
+}
+
+// checkChange checks the two conditions for a change of members directly, because breaking them only rarely loses a write.
+func (w *model) checkChange(leader *modelCopy, from, to *metapb.RangeDescriptor) {
+	if leader.members.GetGeneration() != from.Generation {
+		w.fail("generation %d changes while the storage uses generation %d", from.Generation, leader.members.GetGeneration())
+	}
+	for _, r := range to.Replicas {
+		if id := base.ReplicaID(r.ReplicaId); votes(r) && !votes(desc.Replica(from, id)) && leader.synced[id] < len(leader.log)-1 {
+			w.fail("replica %d becomes a voter with %d of %d records", id, leader.synced[id], len(leader.log))
+		}
 	}
 }
 
