@@ -302,6 +302,9 @@ func (h *Hub) attach(p *part) bool {
 	swapRemove(&s.waiting, p)
 	p.queued, p.quiet, p.fails = false, false, 0
 	h.addAttached(p, s)
+	if s.gap() {
+		h.pollLater(s) // it stopped pulling while it had no parts
+	}
 	h.mergeParts(c)
 	return true
 }
