@@ -18,9 +18,12 @@ help: ## list these targets
 build: ## build bin/cairn, static
 	CGO_ENABLED=0 go build -trimpath -buildvcs=$(VCS) -o bin/cairn ./cmd/cairn
 
+.PHONY: shardkv
+shardkv: ## build bin/shardkv, the sample database
+	CGO_ENABLED=0 go build -trimpath -buildvcs=$(VCS) -o bin/shardkv ./cmd/shardkv
+
 .PHONY: demo
-demo: build etcdctl ## run a small sharded database on this machine: three processes, each with a Cairn node
-	CGO_ENABLED=0 go build -trimpath -o bin/shardkv ./cmd/shardkv
+demo: build shardkv etcdctl ## run a small sharded database on this machine: three processes, each with a Cairn node
 	bin/cairn demo --database bin/shardkv
 
 .PHONY: test

@@ -89,7 +89,7 @@ func nextDrain(op *metapb.Operation, w *ClusterState, pace *Pace) Change {
 		m.some = append(m.some, l.Some...)
 	}
 	if m.left == 0 && m.unknown == "" {
-		return end(op, w, done, FormatNodes(op.Nodes)+" lead nothing; drained until cairn node uncordon")
+		return end(op, w, done, "no leaders left on "+FormatNodes(op.Nodes)+"; drained until cairn node uncordon")
 	}
 	return report(op, w, pace, m)
 }
