@@ -31,7 +31,7 @@ func shardNemeses() []Nemesis {
 			Begin: apart("killed only the node of", func(n *Node) error { return n.endProcess(syscall.SIGKILL) })},
 		{Name: "pause-node-only", Class: "F03", About: "pauses a node while its database runs", Needs: agents,
 			Begin: apart("paused only the node of", func(n *Node) error { return n.pauseProcess(true) })},
-		{Name: "old-agent-state", Class: "F11", About: "restarts a database on a backup from an earlier epoch", Needs: shards, Begin: alone(restoreDatabase)},
+		{Name: "old-agent-state", Class: "F11", About: "restarts a database on a backup of its data", Needs: shards, Begin: alone(restoreDatabase)},
 		{Name: "replace-database-disk", Class: "F11", About: "restarts a database without its data; its node keeps its store", Needs: shards, Begin: alone(replaceDisk)},
 		{Name: "break-copy", Class: "F11", About: "kills the source or the target of a copy halfway; the move must still complete", Needs: shards, Begin: alone(breakCopy)},
 		{Name: "lose-index", Class: "F11", About: "kills a majority of the index range for a minute: shards with a majority must serve", Needs: shards, Begin: alone(loseIndex)},
@@ -78,8 +78,8 @@ func replaceDisk(_ context.Context, c *Cluster, r *base.Rand) (string, func(cont
 	return "deleted the data of " + n.database().Name, nil, errors.Join(n.database().end(syscall.SIGKILL), os.RemoveAll(n.databaseDir()), n.start())
 }
 
-// restoreDatabase backs up a database, lets it acknowledge more writes, and restarts it on the backup. It waits for new leaders first: a copy that forgets
-// writes of the current epoch is not detected, and must not take part in their choice (see docs/life-of-a-shard.md).
+// restoreDatabase backs up a database, lets it acknowledge more writes, and restarts it on the backup. Before the restart each shard has to accept a
+// write: old data is safe only if all other voters have what it forgot (see docs/agents.md).
 func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
 	db, dir := n.database(), n.databaseDir()
