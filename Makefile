@@ -175,7 +175,7 @@ jepsen-quick: build ## test a cluster of processes with random faults, splits, m
 	bin/jepsen run --for 50s --workload spread,spread-append,spread-bank --mix --nemesis splits-merges,kill-one,halves --report out/jepsen/$(JEPSEN_NAME)-ranges
 	bin/jepsen run --for 60s --workload register,spread,placement,liveness --nemesis decommission-leader,rolling,fail-one,moves --report out/jepsen/$(JEPSEN_NAME)-members
 	bin/jepsen run --for 50s --workload watch,spread-watch,lock,spread-lock --clients 60 --nemesis kill-leader,pause-leader,splits-merges --report out/jepsen/$(JEPSEN_NAME)-watch
-	bin/jepsen run --for 60s --database mixed --clients 12 --nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,moves --report out/jepsen/$(JEPSEN_NAME)-shards
+	bin/jepsen run --for 60s --database mixed --clients 12 --nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,restart-agent --report out/jepsen/$(JEPSEN_NAME)-shards
 
 .PHONY: clean
 clean: ## delete all build output
