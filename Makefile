@@ -164,7 +164,7 @@ jepsen-watch: build ## test watches and leases with all faults and more than a m
 	bin/jepsen run --for $(JEPSEN_FOR) --workload watch,spread-watch,lock,spread-lock --clients 100 --nemesis $(JEPSEN_NEMESIS) --report out/jepsen/$(JEPSEN_NAME)-watch
 
 .PHONY: jepsen-shards
-jepsen-shards: build ## test the shards of a database with all faults and more than a million operations (root; 15 minutes)
+jepsen-shards: build ## test the shards of a database with all faults and more than a million operations (root; 15 to 20 minutes)
 	go build -trimpath -o bin/jepsen ./cmd/jepsen
 	bin/jepsen run --for 700s --database mixed --nemesis $(JEPSEN_NEMESIS) --min-operations 1000000 --report out/jepsen/$(JEPSEN_NAME)-shards
 

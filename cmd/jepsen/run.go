@@ -77,7 +77,7 @@ then under each nemesis in turn. The history of each stage is checked. Nemeses t
 	fs.BoolVar(&f.loopback, "loopback", false, "run nodes on the loopback interface: needs no root, but skips nemeses that need namespaces")
 	fs.Float64Var(&f.rate, "min-rate", limits.Rate, "minimum operations per second without faults")
 	fs.Float64Var(&f.quiet, "min-quiet-rate", limits.QuietRate, "minimum operations per second between faults")
-	fs.IntVar(&f.minOK, "min-operations", 0, "minimum number of successful operations")
+	fs.IntVar(&f.minOK, "min-operations", 0, "minimum number of successful operations; the stages are repeated up to twice to reach it")
 	fs.DurationVar(&f.recovery, "max-recovery", limits.Recovery, "maximum time after a fault until all clients succeed")
 	fs.StringVarP(&f.output, "output", "o", "text", "text or json")
 	return c

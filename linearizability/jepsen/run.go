@@ -29,7 +29,7 @@ type Options struct {
 	Length    time.Duration
 	Seed      uint64
 	Limits    Limits
-	MinOK     int // successful operations that the run needs to pass
+	MinOK     int // successful operations that the run needs to pass; it repeats stages to reach them
 	Logger    *slog.Logger
 }
 
@@ -39,6 +39,9 @@ func DefaultLimits() Limits { return Limits{Rate: 300, QuietRate: 100, Recovery:
 
 // nemesisTimeout limits the injection and the heal of a nemesis, which may start processes or copy data.
 const nemesisTimeout = 2 * time.Minute
+
+// maxPasses limits how often a run goes through its stages to reach Options.MinOK.
+const maxPasses = 3
 
 // run is the state of a run.
 type run struct {
@@ -102,9 +105,13 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 		r.marks.watch(watchCtx, func(ctx context.Context) (int, error) { return r.cluster.Leader(ctx, base.KeyspaceDefault) })
 		close(watched)
 	}()
-	ran := 0
+	ran, planned, ok := 0, len(stages), 0
 	for ran < len(stages) && r.stage(ctx, stages[ran]) {
-		ran++
+		ok += int(r.report.Stages[ran].Operations.OK)
+		if ran++; ran == len(stages) && ok < r.MinOK && ran < maxPasses*planned {
+			stages = append(stages, stages[ran%planned])
+			stages[ran].Number = ran
+		}
 	}
 	r.finalChecks(ctx, ran, len(stages))
 	stopWatch()
