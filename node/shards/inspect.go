@@ -23,17 +23,16 @@ func (s *Shards) Inspect(ctx context.Context, req *clusterpb.ListShardsRequest) 
 			a.Problem = reasonOf(err)
 		}
 		for _, c := range s.ofGroup(g) {
-			view := s.store.View(c.id)
-			if view == nil {
+			if !s.store.Has(c.id) {
 				continue
 			}
-			st := s.inspectCopy(c, view.Descriptor, requested[c.shard], a.Problem)
+			st := s.inspectCopy(c, requested[c.shard], a.Problem)
 			a.Copies, a.Bytes, a.Rate = a.Copies+1, a.Bytes+st.Bytes, a.Rate+st.Rate
 			if st.Serves {
 				a.Leaders++
 			}
 			if n := uint32(c.shard); n >= req.First && n-req.First < req.Limit {
-				shards = append(shards, &clusterpb.ShardStatus{Shard: n, Descriptor_: view.Descriptor, Copies: []*clusterpb.CopyStatus{st}})
+				shards = append(shards, &clusterpb.ShardStatus{Shard: n, Descriptor_: s.descriptorOf(c), Copies: []*clusterpb.CopyStatus{st}})
 			}
 		}
 		agents = append(agents, a)
@@ -45,9 +44,9 @@ func (s *Shards) Inspect(ctx context.Context, req *clusterpb.ListShardsRequest) 
 func (s *Shards) Copying() (out []*clusterpb.ShardCopying) {
 	isLearner := func(r *metapb.Replica) bool { return r.Role == metapb.ReplicaRole_REPLICA_ROLE_LEARNER }
 	for _, c := range s.all() {
-		if view := s.store.View(c.id); view != nil && slices.ContainsFunc(view.Descriptor.Replicas, isLearner) {
-			if sent, _ := s.Sending(view.Descriptor); sent > 0 {
-				out = append(out, &clusterpb.ShardCopying{Descriptor_: view.Descriptor, BytesSent: sent})
+		if st, _ := s.store.State(c.id); slices.ContainsFunc(st.Descriptor.GetReplicas(), isLearner) {
+			if sent, _ := s.Sending(st.Descriptor); sent > 0 {
+				out = append(out, &clusterpb.ShardCopying{Descriptor_: st.Descriptor, BytesSent: sent})
 			}
 		}
 	}
@@ -71,7 +70,7 @@ func readStatus(ctx context.Context, g *Group, first, n uint32) (map[shard.ID]*s
 }
 
 // inspectCopy describes a copy. st is nil if the storage was not asked about the copy, or has not reported it.
-func (s *Shards) inspectCopy(c *localCopy, d *metapb.RangeDescriptor, st *shard.Status, problem string) *clusterpb.CopyStatus {
+func (s *Shards) inspectCopy(c *localCopy, st *shard.Status, problem string) *clusterpb.CopyStatus {
 	c.mu.Lock()
 	latest, waiting := c.status, c.waiting
 	c.mu.Unlock()
@@ -87,8 +86,17 @@ func (s *Shards) inspectCopy(c *localCopy, d *metapb.RangeDescriptor, st *shard.
 	if v := c.serving.Load(); v != nil {
 		lease, ok := s.store.Lease(c.id) // not Shards.leads, which counts a request
 		out.Serves = ok && lease.Term() == v.term
-	} else if d.Shard.GetElection() == metapb.ShardElection_SHARD_ELECTION_DATABASE {
-		out.Serves = problem == "" && d.ShardLeader.GetNodeId() == out.NodeId && d.ShardLeader.GetReplicaId() == latest.Leader
+	} else if latest.Leader != 0 { // elected by the database
+		l := s.descriptorOf(c).GetShardLeader()
+		out.Serves = problem == "" && l.GetNodeId() == out.NodeId && l.GetReplicaId() == latest.Leader
 	}
 	return out
+}
+
+// descriptorOf returns nil if the replica is gone. For a hibernated replica it reads the disk, so a summary of many shards must avoid it.
+func (s *Shards) descriptorOf(c *localCopy) *metapb.RangeDescriptor {
+	if view := s.store.View(c.id); view != nil {
+		return view.Descriptor
+	}
+	return nil
 }
