@@ -9,6 +9,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/node/systable"
 )
 
 // eachRange calls f with the stored descriptor of every range until f returns false: root's from the range itself, all others from the range index. The
@@ -61,6 +62,14 @@ func (m *Manager) page(ctx context.Context, index base.KeyspaceID, req *pb.Range
 
 // FindRange finds a range by id, and returns its current descriptor from the range itself; nil if it does not exist.
 func (m *Manager) FindRange(ctx context.Context, id base.RangeID) (*metapb.RangeDescriptor, error) {
+	if id >= base.FirstFreeID { // the ranges of a shard group have consecutive ids, which saves a scan of a large index
+		records, _ := systable.Keyspaces(ctx, systable.Serializable(m.cfg.Cluster)) // the scan below does not need them
+		for _, k := range records {
+			if n := uint64(id) - k.First.GetRangeId(); n < uint64(k.ShardGroup.GetShards()) && k.State == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE {
+				return m.cfg.Cluster.Descriptor(ctx, base.KeyspaceID(k.KeyspaceId), desc.ShardKey(uint32(n)))
+			}
+		}
+	}
 	var found *metapb.RangeDescriptor
 	err := m.eachRange(ctx, func(d *metapb.RangeDescriptor) bool {
 		if base.RangeID(d.RangeId) == id {
