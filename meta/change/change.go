@@ -95,9 +95,21 @@ func Next(d *metapb.RangeDescriptor, o Observed, g Goal) (Step, bool) {
 	return Step{}, true
 }
 
+// unlessBlocked holds a step back while the data of a shard is not ready for it.
 func (s *state) unlessBlocked(step Step) Step {
 	if s.o.Blocked != "" {
 		return wait("%s", s.o.Blocked)
+	}
+	if next := Voters(step.Propose); len(next) > 0 && (desc.Joint(s.d) || !slices.Equal(next, Voters(s.d))) {
+		complete := 0
+		for _, n := range next {
+			if !slices.Contains(s.o.Lagging, id(desc.ReplicaOn(s.d, n))) {
+				complete++
+			}
+		}
+		if 2*complete <= len(next) {
+			return wait("%s, but only %d of the %d next voters have caught up", step.Reason, complete, len(next))
+		}
 	}
 	return step
 }
