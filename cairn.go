@@ -62,6 +62,8 @@ type ShardGroup struct {
 	Name     string
 	Endpoint string // HOST:PORT at which the database's clients and its other nodes reach this process
 	Storage  shard.Storage
+	// Socket replaces Storage if the database runs in another process: it is the Unix socket of that agent (package shard/agent).
+	Socket string
 }
 
 // Node is a running node.
@@ -86,7 +88,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		c.BootstrapExpect = len(c.Join)
 	}
 	for _, g := range cfg.Shards {
-		c.Shards = append(c.Shards, shards.Group{Name: g.Name, Endpoint: g.Endpoint, Storage: g.Storage})
+		c.Shards = append(c.Shards, shards.Group(g))
 	}
 	l, err := net.Listen("tcp", listen)
 	if err != nil {
