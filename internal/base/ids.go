@@ -59,10 +59,10 @@ func (k KeyspaceID) String() string {
 	case KeyspaceDefault:
 		return "default"
 	}
-	switch {
-	case k.Single():
+	switch k & (singleKeyspace | managedKeyspace) {
+	case singleKeyspace:
 		return fmt.Sprintf("ks%ds", k.Number())
-	case k.Managed():
+	case managedKeyspace:
 		return fmt.Sprintf("ks%dm", k.Number())
 	}
 	return fmt.Sprintf("ks%d", uint64(k))

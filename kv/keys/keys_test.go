@@ -54,6 +54,9 @@ func FuzzArbitraryKeys(f *testing.F) {
 		f.Add(k)
 	}
 	f.Add([]byte{4})
+	for kind := range byte(8) { // the top bits of a keyspace ID hold its kind
+		f.Add([]byte{4, kind << 5, 0, 0, 0, 0, 0, 0, 9})
+	}
 	f.Add([]byte("\x04\x00\x00\x00\x00\x00\x00\x00\x04a\x00\x00\x01\x00\x01b")) // an escape sequence that is never written
 	f.Fuzz(func(t *testing.T, k []byte) {
 		if n := keys.Split(k); n < 0 || n > len(k) {

@@ -159,10 +159,14 @@ func parseKeyspace(name string) (base.KeyspaceID, bool) {
 	}
 	digits, ok := strings.CutPrefix(name, "ks")
 	digits, single := strings.CutSuffix(digits, "s")
+	digits, managed := strings.CutSuffix(digits, "m")
 	n, err := strconv.ParseUint(digits, 10, 64)
 	ks := base.KeyspaceID(n)
 	if single {
 		ks = ks.AsSingle()
+	}
+	if managed {
+		ks = ks.AsManaged()
 	}
 	return ks, ok && err == nil && ks.String() == name // only the canonical name is accepted
 }
