@@ -33,7 +33,7 @@ type ID uint32
 type Epoch uint64
 
 // Position is a position in the log of a shard: the epoch in which the record was written, and its offset. Two copies that have a record at the same position
-// have the same record there. The zero Position is the start of the log.
+// have the same record there. The zero Position is the start of the log. A database that numbers its histories may use Copy.History instead of the epoch.
 type Position struct {
 	Epoch  Epoch
 	Offset uint64
@@ -114,9 +114,13 @@ type Held struct {
 	Whole    bool
 	// Missing reports that the node has no copy, but at most an accepted epoch. Cairn knows whether it ever had one.
 	Missing bool
+	// CannotCreate is set with Missing if the shard's data exists elsewhere, so that this copy must not become its first leader.
+	CannotCreate bool
 	// Heard is the last position of its leader that the copy knows. It only serves to report losses in a group that does not wait for a majority.
-	Heard   Position
-	History uint64 // highest history that the copy knows; 0 if the database does not use it
+	Heard Position
+	// History is the highest history that the copy knows, or 0 if the database does not use it. A primary that was running before its group was created reports
+	// one less than its own, so that it continues that history as the first leader.
+	History uint64
 }
 
 // Status is the state of a copy, for placement and for operators.
@@ -136,6 +140,8 @@ type Status struct {
 	Failure string
 	// SetAside describes the latest records that the copy has set aside (see Copy.Async), and where to find them. Cairn records each new text as an event.
 	SetAside string
+	// Warnings describe what an operator should know about the copy, such as a guarantee that does not hold. cairn shard show prints them.
+	Warnings []string
 	// Leader is the replica that leads according to this copy, or 0, and Term is its epoch. Only a database that elects its own leaders sets them.
 	Leader uint64
 	Term   Epoch
@@ -182,4 +188,12 @@ type Throttler interface {
 	// LimitCopying limits the total rate at which this node sends and receives the existing data of new copies. 0 pauses copying. The limit does not apply to the
 	// replication of new writes.
 	LimitCopying(ctx context.Context, bytesPerSecond int64) error
+}
+
+// Supervisor is an optional interface of a Storage that starts and stops a database server for each copy.
+type Supervisor interface {
+	// PrepareYield does the slow part of a hand-over, such as a checkpoint, while the copy still serves. It may take a minute. If it fails, Yield is not called.
+	PrepareYield(ctx context.Context, id ID, e Epoch, to Member) error
+	// SetPaused reports whether an operator has paused the shard. While it is paused, the storage must not start or repair the copy's server. Fencing still applies.
+	SetPaused(ctx context.Context, id ID, paused bool) error
 }

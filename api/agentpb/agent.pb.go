@@ -593,6 +593,7 @@ type Held struct {
 	Missing       bool                   `protobuf:"varint,3,opt,name=missing,proto3" json:"missing,omitempty"`
 	Heard         *metapb.ShardPosition  `protobuf:"bytes,4,opt,name=heard,proto3" json:"heard,omitempty"`
 	History       uint64                 `protobuf:"varint,5,opt,name=history,proto3" json:"history,omitempty"`
+	CannotCreate  bool                   `protobuf:"varint,6,opt,name=cannot_create,json=cannotCreate,proto3" json:"cannot_create,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -660,6 +661,13 @@ func (x *Held) GetHistory() uint64 {
 		return x.History
 	}
 	return 0
+}
+
+func (x *Held) GetCannotCreate() bool {
+	if x != nil {
+		return x.CannotCreate
+	}
+	return false
 }
 
 type FenceRequest struct {
@@ -1282,6 +1290,7 @@ type CopyStatus struct {
 	SetAside      string                 `protobuf:"bytes,8,opt,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
 	Leader        uint64                 `protobuf:"varint,9,opt,name=leader,proto3" json:"leader,omitempty"`
 	Term          uint64                 `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`
+	Warnings      []string               `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1384,6 +1393,13 @@ func (x *CopyStatus) GetTerm() uint64 {
 		return x.Term
 	}
 	return 0
+}
+
+func (x *CopyStatus) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
 }
 
 type Follower struct {
@@ -1686,6 +1702,190 @@ func (*LimitCopyingResponse) Descriptor() ([]byte, []int) {
 	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{30}
 }
 
+type PrepareYieldRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Epoch         uint64                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	To            *Member                `protobuf:"bytes,3,opt,name=to,proto3" json:"to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PrepareYieldRequest) Reset() {
+	*x = PrepareYieldRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PrepareYieldRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PrepareYieldRequest) ProtoMessage() {}
+
+func (x *PrepareYieldRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PrepareYieldRequest.ProtoReflect.Descriptor instead.
+func (*PrepareYieldRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *PrepareYieldRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *PrepareYieldRequest) GetEpoch() uint64 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *PrepareYieldRequest) GetTo() *Member {
+	if x != nil {
+		return x.To
+	}
+	return nil
+}
+
+type PrepareYieldResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PrepareYieldResponse) Reset() {
+	*x = PrepareYieldResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PrepareYieldResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PrepareYieldResponse) ProtoMessage() {}
+
+func (x *PrepareYieldResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PrepareYieldResponse.ProtoReflect.Descriptor instead.
+func (*PrepareYieldResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{32}
+}
+
+type SetPausedRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	Paused        bool                   `protobuf:"varint,2,opt,name=paused,proto3" json:"paused,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetPausedRequest) Reset() {
+	*x = SetPausedRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetPausedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetPausedRequest) ProtoMessage() {}
+
+func (x *SetPausedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetPausedRequest.ProtoReflect.Descriptor instead.
+func (*SetPausedRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *SetPausedRequest) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *SetPausedRequest) GetPaused() bool {
+	if x != nil {
+		return x.Paused
+	}
+	return false
+}
+
+type SetPausedResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetPausedResponse) Reset() {
+	*x = SetPausedResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetPausedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetPausedResponse) ProtoMessage() {}
+
+func (x *SetPausedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetPausedResponse.ProtoReflect.Descriptor instead.
+func (*SetPausedResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{34}
+}
+
 var File_api_agentpb_agent_proto protoreflect.FileDescriptor
 
 const file_api_agentpb_agent_proto_rawDesc = "" +
@@ -1736,13 +1936,14 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"generation\x12\x12\n" +
 	"\x04lost\x18\t \x01(\bR\x04lost\x12\x14\n" +
 	"\x05async\x18\n" +
-	" \x01(\bR\x05async\"\xbe\x01\n" +
+	" \x01(\bR\x05async\"\xe3\x01\n" +
 	"\x04Held\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
 	"\amissing\x18\x03 \x01(\bR\amissing\x122\n" +
 	"\x05heard\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard\x12\x18\n" +
-	"\ahistory\x18\x05 \x01(\x04R\ahistory\":\n" +
+	"\ahistory\x18\x05 \x01(\x04R\ahistory\x12#\n" +
+	"\rcannot_create\x18\x06 \x01(\bR\fcannotCreate\":\n" +
 	"\fFenceRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"9\n" +
@@ -1769,7 +1970,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xba\x02\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xd6\x02\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -1783,7 +1984,8 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\tset_aside\x18\b \x01(\tR\bsetAside\x12\x16\n" +
 	"\x06leader\x18\t \x01(\x04R\x06leader\x12\x12\n" +
 	"\x04term\x18\n" +
-	" \x01(\x04R\x04term\"`\n" +
+	" \x01(\x04R\x04term\x12\x1a\n" +
+	"\bwarnings\x18\v \x03(\tR\bwarnings\"`\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +
@@ -1797,7 +1999,16 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06micros\x18\x01 \x01(\x03R\x06micros\"?\n" +
 	"\x13LimitCopyingRequest\x12(\n" +
 	"\x10bytes_per_second\x18\x01 \x01(\x03R\x0ebytesPerSecond\"\x16\n" +
-	"\x14LimitCopyingResponse2\xf2\x06\n" +
+	"\x14LimitCopyingResponse\"i\n" +
+	"\x13PrepareYieldRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12&\n" +
+	"\x02to\x18\x03 \x01(\v2\x16.cairn.agent.v1.MemberR\x02to\"\x16\n" +
+	"\x14PrepareYieldResponse\"@\n" +
+	"\x10SetPausedRequest\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
+	"\x06paused\x18\x02 \x01(\bR\x06paused\"\x13\n" +
+	"\x11SetPausedResponse2\x9f\b\n" +
 	"\x05Agent\x12G\n" +
 	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12A\n" +
 	"\x04Lend\x12\x1b.cairn.agent.v1.LendRequest\x1a\x1c.cairn.agent.v1.LendResponse\x12D\n" +
@@ -1810,7 +2021,9 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06Status\x12\x1d.cairn.agent.v1.StatusRequest\x1a\x1e.cairn.agent.v1.StatusResponse\x12F\n" +
 	"\x05Watch\x12\x1c.cairn.agent.v1.WatchRequest\x1a\x1d.cairn.agent.v1.WatchResponse0\x01\x12J\n" +
 	"\aLatency\x12\x1e.cairn.agent.v1.LatencyRequest\x1a\x1f.cairn.agent.v1.LatencyResponse\x12Y\n" +
-	"\fLimitCopying\x12#.cairn.agent.v1.LimitCopyingRequest\x1a$.cairn.agent.v1.LimitCopyingResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
+	"\fLimitCopying\x12#.cairn.agent.v1.LimitCopyingRequest\x1a$.cairn.agent.v1.LimitCopyingResponse\x12Y\n" +
+	"\fPrepareYield\x12#.cairn.agent.v1.PrepareYieldRequest\x1a$.cairn.agent.v1.PrepareYieldResponse\x12P\n" +
+	"\tSetPaused\x12 .cairn.agent.v1.SetPausedRequest\x1a!.cairn.agent.v1.SetPausedResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
 
 var (
 	file_api_agentpb_agent_proto_rawDescOnce sync.Once
@@ -1824,7 +2037,7 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(*AttachRequest)(nil),        // 0: cairn.agent.v1.AttachRequest
 	(*AttachResponse)(nil),       // 1: cairn.agent.v1.AttachResponse
@@ -1857,53 +2070,62 @@ var file_api_agentpb_agent_proto_goTypes = []any{
 	(*LatencyResponse)(nil),      // 28: cairn.agent.v1.LatencyResponse
 	(*LimitCopyingRequest)(nil),  // 29: cairn.agent.v1.LimitCopyingRequest
 	(*LimitCopyingResponse)(nil), // 30: cairn.agent.v1.LimitCopyingResponse
-	(*metapb.ShardPosition)(nil), // 31: cairn.meta.v1.ShardPosition
+	(*PrepareYieldRequest)(nil),  // 31: cairn.agent.v1.PrepareYieldRequest
+	(*PrepareYieldResponse)(nil), // 32: cairn.agent.v1.PrepareYieldResponse
+	(*SetPausedRequest)(nil),     // 33: cairn.agent.v1.SetPausedRequest
+	(*SetPausedResponse)(nil),    // 34: cairn.agent.v1.SetPausedResponse
+	(*metapb.ShardPosition)(nil), // 35: cairn.meta.v1.ShardPosition
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
 	3,  // 0: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
 	5,  // 1: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
 	6,  // 2: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
 	6,  // 3: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	31, // 4: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	31, // 5: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	35, // 4: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	35, // 5: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
 	8,  // 6: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
 	7,  // 7: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 8: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 9: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
 	6,  // 10: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	31, // 11: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	35, // 11: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
 	23, // 12: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
 	8,  // 13: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
 	24, // 14: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
-	0,  // 15: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	2,  // 16: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	9,  // 17: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	11, // 18: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	13, // 19: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	15, // 20: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	17, // 21: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	19, // 22: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	21, // 23: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	25, // 24: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	27, // 25: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	29, // 26: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	1,  // 27: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	4,  // 28: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	10, // 29: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	12, // 30: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	14, // 31: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	16, // 32: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	18, // 33: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	20, // 34: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	22, // 35: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	26, // 36: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	28, // 37: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	30, // 38: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	27, // [27:39] is the sub-list for method output_type
-	15, // [15:27] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	6,  // 15: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
+	0,  // 16: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	2,  // 17: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	9,  // 18: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	11, // 19: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	13, // 20: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	15, // 21: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	17, // 22: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	19, // 23: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	21, // 24: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	25, // 25: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	27, // 26: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	29, // 27: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	31, // 28: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	33, // 29: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	1,  // 30: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	4,  // 31: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	10, // 32: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	12, // 33: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	14, // 34: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	16, // 35: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	18, // 36: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	20, // 37: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	22, // 38: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	26, // 39: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	28, // 40: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	30, // 41: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	32, // 42: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	34, // 43: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	30, // [30:44] is the sub-list for method output_type
+	16, // [16:30] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }
@@ -1917,7 +2139,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

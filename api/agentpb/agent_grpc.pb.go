@@ -33,6 +33,8 @@ const (
 	Agent_Watch_FullMethodName        = "/cairn.agent.v1.Agent/Watch"
 	Agent_Latency_FullMethodName      = "/cairn.agent.v1.Agent/Latency"
 	Agent_LimitCopying_FullMethodName = "/cairn.agent.v1.Agent/LimitCopying"
+	Agent_PrepareYield_FullMethodName = "/cairn.agent.v1.Agent/PrepareYield"
+	Agent_SetPaused_FullMethodName    = "/cairn.agent.v1.Agent/SetPaused"
 )
 
 // AgentClient is the client API for Agent service.
@@ -58,6 +60,9 @@ type AgentClient interface {
 	// Latency and LimitCopying are the feature "throttle" (shard.Throttler).
 	Latency(ctx context.Context, in *LatencyRequest, opts ...grpc.CallOption) (*LatencyResponse, error)
 	LimitCopying(ctx context.Context, in *LimitCopyingRequest, opts ...grpc.CallOption) (*LimitCopyingResponse, error)
+	// PrepareYield and SetPaused are the feature "supervise" (shard.Supervisor).
+	PrepareYield(ctx context.Context, in *PrepareYieldRequest, opts ...grpc.CallOption) (*PrepareYieldResponse, error)
+	SetPaused(ctx context.Context, in *SetPausedRequest, opts ...grpc.CallOption) (*SetPausedResponse, error)
 }
 
 type agentClient struct {
@@ -197,6 +202,26 @@ func (c *agentClient) LimitCopying(ctx context.Context, in *LimitCopyingRequest,
 	return out, nil
 }
 
+func (c *agentClient) PrepareYield(ctx context.Context, in *PrepareYieldRequest, opts ...grpc.CallOption) (*PrepareYieldResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PrepareYieldResponse)
+	err := c.cc.Invoke(ctx, Agent_PrepareYield_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) SetPaused(ctx context.Context, in *SetPausedRequest, opts ...grpc.CallOption) (*SetPausedResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetPausedResponse)
+	err := c.cc.Invoke(ctx, Agent_SetPaused_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AgentServer is the server API for Agent service.
 // All implementations must embed UnimplementedAgentServer
 // for forward compatibility.
@@ -220,6 +245,9 @@ type AgentServer interface {
 	// Latency and LimitCopying are the feature "throttle" (shard.Throttler).
 	Latency(context.Context, *LatencyRequest) (*LatencyResponse, error)
 	LimitCopying(context.Context, *LimitCopyingRequest) (*LimitCopyingResponse, error)
+	// PrepareYield and SetPaused are the feature "supervise" (shard.Supervisor).
+	PrepareYield(context.Context, *PrepareYieldRequest) (*PrepareYieldResponse, error)
+	SetPaused(context.Context, *SetPausedRequest) (*SetPausedResponse, error)
 	mustEmbedUnimplementedAgentServer()
 }
 
@@ -265,6 +293,12 @@ func (UnimplementedAgentServer) Latency(context.Context, *LatencyRequest) (*Late
 }
 func (UnimplementedAgentServer) LimitCopying(context.Context, *LimitCopyingRequest) (*LimitCopyingResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method LimitCopying not implemented")
+}
+func (UnimplementedAgentServer) PrepareYield(context.Context, *PrepareYieldRequest) (*PrepareYieldResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PrepareYield not implemented")
+}
+func (UnimplementedAgentServer) SetPaused(context.Context, *SetPausedRequest) (*SetPausedResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetPaused not implemented")
 }
 func (UnimplementedAgentServer) mustEmbedUnimplementedAgentServer() {}
 func (UnimplementedAgentServer) testEmbeddedByValue()               {}
@@ -496,6 +530,42 @@ func _Agent_LimitCopying_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Agent_PrepareYield_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PrepareYieldRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).PrepareYield(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_PrepareYield_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).PrepareYield(ctx, req.(*PrepareYieldRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_SetPaused_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetPausedRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).SetPaused(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_SetPaused_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).SetPaused(ctx, req.(*SetPausedRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Agent_ServiceDesc is the grpc.ServiceDesc for Agent service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -546,6 +616,14 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "LimitCopying",
 			Handler:    _Agent_LimitCopying_Handler,
+		},
+		{
+			MethodName: "PrepareYield",
+			Handler:    _Agent_PrepareYield_Handler,
+		},
+		{
+			MethodName: "SetPaused",
+			Handler:    _Agent_SetPaused_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -361,6 +361,7 @@ type CopyStatus struct {
 	Rate          float64                `protobuf:"fixed64,6,opt,name=rate,proto3" json:"rate,omitempty"`
 	Waiting       string                 `protobuf:"bytes,7,opt,name=waiting,proto3" json:"waiting,omitempty"`     // why its next step is delayed
 	Followers     []*FollowerStatus      `protobuf:"bytes,8,rep,name=followers,proto3" json:"followers,omitempty"` // on the leader only
+	Warnings      []string               `protobuf:"bytes,9,rep,name=warnings,proto3" json:"warnings,omitempty"`   // from the storage
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -447,6 +448,13 @@ func (x *CopyStatus) GetWaiting() string {
 func (x *CopyStatus) GetFollowers() []*FollowerStatus {
 	if x != nil {
 		return x.Followers
+	}
+	return nil
+}
+
+func (x *CopyStatus) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
 	}
 	return nil
 }
@@ -721,7 +729,7 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x124\n" +
-	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\x91\x02\n" +
+	"\x06copies\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.CopyStatusR\x06copies\"\xad\x02\n" +
 	"\n" +
 	"CopyStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x16\n" +
@@ -731,7 +739,8 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x05bytes\x18\x05 \x01(\x04R\x05bytes\x12\x12\n" +
 	"\x04rate\x18\x06 \x01(\x01R\x04rate\x12\x18\n" +
 	"\awaiting\x18\a \x01(\tR\awaiting\x12>\n" +
-	"\tfollowers\x18\b \x03(\v2 .cairn.cluster.v1.FollowerStatusR\tfollowers\"k\n" +
+	"\tfollowers\x18\b \x03(\v2 .cairn.cluster.v1.FollowerStatusR\tfollowers\x12\x1a\n" +
+	"\bwarnings\x18\t \x03(\tR\bwarnings\"k\n" +
 	"\x0eFollowerStatus\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x1b\n" +

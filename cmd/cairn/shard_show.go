@@ -35,13 +35,14 @@ type shardView struct {
 }
 
 type copyView struct {
-	Node     uint64  `json:"node"`
-	Role     string  `json:"role"`
-	State    string  `json:"state"`
-	Position string  `json:"position"` // EPOCH:OFFSET; empty: unknown
-	Bytes    uint64  `json:"bytes"`
-	Lag      *uint64 `json:"lag_bytes"` // null: unknown
-	Waiting  string  `json:"waiting"`
+	Node     uint64   `json:"node"`
+	Role     string   `json:"role"`
+	State    string   `json:"state"`
+	Position string   `json:"position"` // EPOCH:OFFSET; empty: unknown
+	Bytes    uint64   `json:"bytes"`
+	Lag      *uint64  `json:"lag_bytes"` // null: unknown
+	Waiting  string   `json:"waiting"`
+	Warnings []string `json:"warnings,omitempty"`
 }
 
 func newShardLs(e env) *cobra.Command {
@@ -135,7 +136,7 @@ func copyOn(st *clusterpb.ShardStatus, node uint64) *clusterpb.CopyStatus {
 }
 
 func toCopyView(r *metapb.Replica, c, leader *clusterpb.CopyStatus) copyView {
-	v := copyView{Node: r.NodeId, Role: enumString("REPLICA_ROLE_", r.Role.String()), State: "complete", Bytes: c.GetBytes(), Waiting: c.GetWaiting()}
+	v := copyView{Node: r.NodeId, Role: enumString("REPLICA_ROLE_", r.Role.String()), State: "complete", Bytes: c.GetBytes(), Waiting: c.GetWaiting(), Warnings: c.GetWarnings()}
 	for _, f := range leader.GetFollowers() {
 		if f.ReplicaId == r.ReplicaId {
 			if v.State, v.Lag = "behind", &f.BytesLeft; f.CaughtUp {
@@ -193,11 +194,19 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 	for _, e := range events.Events {
 		v.Events = append(v.Events, p.eventView(e))
 	}
-	if p.json || len(v.Events) == 0 {
-		return p.rows(v, rows)
-	}
-	if err := p.rows(nil, append(rows, nil)); err != nil {
+	if err := p.rows(v, rows); err != nil || p.json {
 		return err
 	}
+	gap := "\n"
+	for _, c := range v.Members {
+		for _, w := range c.Warnings {
+			fmt.Fprintf(p.w, "%swarning: %s: %s\n", gap, p.nodes.name(c.Node), oneLine(w))
+			gap = ""
+		}
+	}
+	if len(v.Events) == 0 {
+		return nil
+	}
+	fmt.Fprintln(p.w)
 	return p.events(events.Events)
 }

@@ -12,9 +12,10 @@ import (
 
 // Constants of the protocol.
 const (
-	Version         = 1
-	FeatureThrottle = "throttle"
-	SessionHeader   = "cairn-session"
+	Version          = 1
+	FeatureThrottle  = "throttle"
+	FeatureSupervise = "supervise"
+	SessionHeader    = "cairn-session"
 )
 
 // EncodePosition encodes a position.
@@ -29,12 +30,17 @@ func DecodePosition(p *metapb.ShardPosition) shard.Position {
 
 // EncodeHeld encodes the answer to Fence.
 func EncodeHeld(h shard.Held) *agentpb.Held {
-	return &agentpb.Held{Position: EncodePosition(h.Position), Whole: h.Whole, Missing: h.Missing, Heard: EncodePosition(h.Heard), History: h.History}
+	return &agentpb.Held{
+		Position: EncodePosition(h.Position), Whole: h.Whole, Missing: h.Missing, CannotCreate: h.CannotCreate, Heard: EncodePosition(h.Heard), History: h.History,
+	}
 }
 
 // DecodeHeld reverses EncodeHeld.
 func DecodeHeld(h *agentpb.Held) shard.Held {
-	return shard.Held{Position: DecodePosition(h.GetPosition()), Whole: h.GetWhole(), Missing: h.GetMissing(), Heard: DecodePosition(h.GetHeard()), History: h.GetHistory()}
+	return shard.Held{
+		Position: DecodePosition(h.GetPosition()), Whole: h.GetWhole(), Missing: h.GetMissing(), CannotCreate: h.GetCannotCreate(),
+		Heard: DecodePosition(h.GetHeard()), History: h.GetHistory(),
+	}
 }
 
 // EncodeMember encodes a member.
@@ -67,7 +73,7 @@ func DecodeCopy(c *agentpb.Copy) shard.Copy {
 func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 	return &agentpb.CopyStatus{
 		Shard: uint32(s.ID), Held: EncodeHeld(s.Held), Bytes: s.Bytes, Requests: s.Requests, CopyMicros: s.CopyTime.Microseconds(),
-		Failure: s.Failure, SetAside: s.SetAside, Leader: s.Leader, Term: uint64(s.Term),
+		Failure: s.Failure, SetAside: s.SetAside, Warnings: s.Warnings, Leader: s.Leader, Term: uint64(s.Term),
 		Followers: Each(s.Followers, func(f shard.Follower) *agentpb.Follower {
 			return &agentpb.Follower{Replica: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: f.BytesLeft}
 		}),
@@ -78,7 +84,7 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 	return shard.Status{
 		ID: shard.ID(s.GetShard()), Held: DecodeHeld(s.GetHeld()), Bytes: s.GetBytes(), Requests: s.GetRequests(), CopyTime: time.Duration(s.GetCopyMicros()) * time.Microsecond,
-		Failure: s.GetFailure(), SetAside: s.GetSetAside(), Leader: s.GetLeader(), Term: shard.Epoch(s.GetTerm()),
+		Failure: s.GetFailure(), SetAside: s.GetSetAside(), Warnings: s.GetWarnings(), Leader: s.GetLeader(), Term: shard.Epoch(s.GetTerm()),
 		Followers: Each(s.GetFollowers(), func(f *agentpb.Follower) shard.Follower {
 			return shard.Follower{Replica: f.GetReplica(), CaughtUp: f.GetCaughtUp(), BytesLeft: f.GetBytesLeft()}
 		}),

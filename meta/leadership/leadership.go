@@ -56,7 +56,8 @@ type Held struct {
 func (h Held) Check(d *metapb.RangeDescriptor) error {
 	switch last := d.GetShardLeader(); {
 	case last.GetEpoch()>>termBits < d.GetRecovery(): // the recovered replica may have missed epochs
-	case h.Position.Epoch > last.GetEpoch():
+	case last == nil && h.Position.Epoch == h.History+1: // a database that is older than its group
+	case h.Position.Epoch > max(last.GetEpoch(), last.GetHistory()):
 		return fmt.Errorf("the copy reports a record of epoch %d, but the shard's latest epoch is %d", h.Position.Epoch, last.GetEpoch())
 	case last.GetClosed() && h.Position.Compare(PositionOf(last.Position)) > 0:
 		return fmt.Errorf("the copy reports offset %d, but epoch %d ended at %d", h.Position.Offset, last.Epoch, last.Position.GetOffset())

@@ -43,6 +43,24 @@ func TestImpossiblePositionsAreRejected(t *testing.T) {
 	}
 }
 
+func TestCheckOfPositionsByHistory(t *testing.T) {
+	for _, c := range []struct {
+		name  string
+		last  *metapb.ShardLeader
+		held  leadership.Held
+		valid bool
+	}{
+		{"a primary that is older than its group", nil, leadership.Held{Position: leadership.Position{Epoch: 57}, History: 56}, true},
+		{"any other data before the first leader", nil, leadership.Held{Position: leadership.Position{Epoch: 57}}, false},
+		{"the latest history", &metapb.ShardLeader{Epoch: 7, History: 57}, leadership.Held{Position: leadership.Position{Epoch: 57}}, true},
+		{"a history that was never opened", &metapb.ShardLeader{Epoch: 7, History: 57}, leadership.Held{Position: leadership.Position{Epoch: 58}, History: 57}, false},
+	} {
+		if err := c.held.Check(&metapb.RangeDescriptor{ShardLeader: c.last}); (err == nil) != c.valid {
+			t.Errorf("%s: got error %v, want valid %t", c.name, err, c.valid)
+		}
+	}
+}
+
 // The choice must not wait for partial or outgoing copies: only a leader completes a partial copy, or ends a joint configuration.
 func TestChoice(t *testing.T) {
 	const voter, incoming, outgoing = metapb.ReplicaRole_REPLICA_ROLE_VOTER, metapb.ReplicaRole_REPLICA_ROLE_INCOMING, metapb.ReplicaRole_REPLICA_ROLE_OUTGOING

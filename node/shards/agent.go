@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -36,9 +35,9 @@ type agent struct {
 
 // session lasts from an Attach until a Lend or the Watch fails.
 type session struct {
-	id        uint64
-	ctx       context.Context
-	throttles bool
+	id       uint64
+	ctx      context.Context
+	features []string // that the agent supports
 }
 
 var errNoAnswer = fmt.Errorf("no answer within %s", lending.Timeout)
@@ -99,7 +98,8 @@ func (a *agent) attach(s *Shards) (*session, error) {
 	}
 	sent := uint64(store.Now())
 	resp, err := a.client.Attach(s.ctx, &agentpb.AttachRequest{
-		NodeId: uint64(s.cfg.Node), Session: sent, Group: a.group.Name, Versions: []uint32{agentwire.Version}, Features: []string{agentwire.FeatureThrottle},
+		NodeId: uint64(s.cfg.Node), Session: sent, Group: a.group.Name, Versions: []uint32{agentwire.Version},
+		Features: []string{agentwire.FeatureThrottle, agentwire.FeatureSupervise},
 	})
 	switch {
 	case err != nil:
@@ -109,7 +109,7 @@ func (a *agent) attach(s *Shards) (*session, error) {
 	case resp.Now < sent || resp.Now > uint64(store.Now()):
 		return nil, errors.New("the agent's CLOCK_BOOTTIME differs from this node's: run both in the same time namespace")
 	}
-	return &session{id: sent, throttles: slices.Contains(resp.Features, agentwire.FeatureThrottle)}, nil
+	return &session{id: sent, features: resp.Features}, nil
 }
 
 // serve runs a session, and returns the reason for its end. The epochs of its leaders end with it, because the database may have restarted.

@@ -3,6 +3,7 @@ package shards
 import (
 	"context"
 	"errors"
+	"slices"
 	"strconv"
 	"time"
 
@@ -68,7 +69,7 @@ func (a *agent) Status(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 
 // Latency implements shard.Throttler.
 func (a *agent) Latency(ctx context.Context) (time.Duration, error) {
-	if s := a.session.Load(); s != nil && !s.throttles {
+	if a.lacks(agentwire.FeatureThrottle) {
 		return 0, errors.ErrUnsupported
 	}
 	resp, err := a.client.Latency(ctx, &agentpb.LatencyRequest{})
@@ -77,11 +78,35 @@ func (a *agent) Latency(ctx context.Context) (time.Duration, error) {
 
 // LimitCopying implements shard.Throttler.
 func (a *agent) LimitCopying(ctx context.Context, bytesPerSecond int64) error {
-	if s := a.session.Load(); s != nil && !s.throttles {
+	if a.lacks(agentwire.FeatureThrottle) {
 		return errors.ErrUnsupported
 	}
 	_, err := a.client.LimitCopying(ctx, &agentpb.LimitCopyingRequest{BytesPerSecond: bytesPerSecond})
 	return err
+}
+
+// PrepareYield implements shard.Supervisor.
+func (a *agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) error {
+	if a.lacks(agentwire.FeatureSupervise) {
+		return nil
+	}
+	_, err := a.client.PrepareYield(ctx, &agentpb.PrepareYieldRequest{Shard: uint32(id), Epoch: uint64(e), To: agentwire.EncodeMember(to)})
+	return err
+}
+
+// SetPaused implements shard.Supervisor.
+func (a *agent) SetPaused(ctx context.Context, id shard.ID, paused bool) error {
+	if a.lacks(agentwire.FeatureSupervise) {
+		return nil
+	}
+	_, err := a.client.SetPaused(ctx, &agentpb.SetPausedRequest{Shard: uint32(id), Paused: paused})
+	return err
+}
+
+// lacks reports whether the agent is attached, and does not support a feature.
+func (a *agent) lacks(feature string) bool {
+	s := a.session.Load()
+	return s != nil && !slices.Contains(s.features, feature)
 }
 
 // inSession makes a call in the current session, and cancels it when the session ends.

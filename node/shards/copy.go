@@ -38,6 +38,7 @@ type localCopy struct {
 	statusAt time.Time    // when it was requested
 	started  bool         // Follow or Lead has succeeded, and the storage has reported no failure since
 	creating bool         // no Follow has succeeded yet, and the storage has run since the first one: a missing copy was never created
+	paused   *bool        // what the storage was told; nil: nothing yet
 	failures failures
 	handOver handOver
 
@@ -137,6 +138,9 @@ func (s *Shards) step(c *localCopy) (done bool, err error) {
 		c.setServing(nil)
 	}
 	c.mu.Unlock()
+	if err := c.setPaused(ctx, view.Descriptor.Shard.Paused); err != nil && !errors.Is(err, errDetached) { // an agent that attaches wakes its copies
+		return false, err
+	}
 	switch next.Action {
 	case leadership.Fence:
 		return false, s.fence(ctx, c, f, next)
@@ -201,7 +205,7 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 func (c *localCopy) onStorageEnded() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.obsolete, c.started, c.creating, c.status.Leader = true, false, false, 0
+	c.obsolete, c.started, c.creating, c.status.Leader, c.paused = true, false, false, 0, nil
 	c.core.OnRestarted()
 	c.setServing(nil)
 	if c.cancel != nil {

@@ -131,7 +131,7 @@ func (s *Shards) fenceStorage(ctx context.Context, c *localCopy, replica base.Re
 	case c.had(replica):
 		return held, errLost
 	}
-	return shard.Held{Whole: true}, nil // a new copy holds everything up to the start of the log
+	return shard.Held{Whole: !held.CannotCreate}, nil // a new copy holds everything up to the start of the log
 }
 
 func positionOf(p shard.Position) leadership.Position {

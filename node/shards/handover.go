@@ -50,6 +50,11 @@ func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
 
 // yield stops a copy for its successor.
 func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
+	epoch, to := shard.Epoch(f.Descriptor.ShardLeader.Epoch), s.member(c, desc.Replica(f.Descriptor, step.To))
+	if err := c.prepareYield(ctx, epoch, to); err != nil {
+		s.cfg.Logger.Info("hand-over failed; the leader continues", "shard", c.name, "reason", reasonOf(err))
+		return nil
+	}
 	s.store.KeepAwake(c.id) // before clients have to wait for it
 	if !s.acquireSlot(ctx, c) {
 		return nil
@@ -57,7 +62,7 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 	c.setServing(nil)
 	ctx, cancel := context.WithTimeout(ctx, handOverTimeout)
 	defer cancel()
-	at, err := c.group.Storage.Yield(ctx, c.shard, shard.Epoch(f.Descriptor.ShardLeader.Epoch), s.member(c, desc.Replica(f.Descriptor, step.To)))
+	at, err := c.group.Storage.Yield(ctx, c.shard, epoch, to)
 	if err != nil {
 		s.cfg.Logger.Info("hand-over failed; the leader continues", "shard", c.name, "reason", reasonOf(err))
 		c.releaseSlot()
@@ -72,6 +77,24 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 		c.core.OnYielded(step.Epoch, new(positionOf(at)))
 	})
 	return nil
+}
+
+// prepareYield lets the storage do the slow part of a hand-over. That time does not count against the request. After an error the request has ended.
+func (c *localCopy) prepareYield(ctx context.Context, e shard.Epoch, to shard.Member) error {
+	supervisor, ok := c.group.Storage.(shard.Supervisor)
+	if !ok {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, prepareTimeout)
+	defer cancel()
+	c.update(func() { c.handOver.until = time.Now().Add(prepareTimeout) })
+	err := supervisor.PrepareYield(ctx, c.shard, e, to)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.handOver.until = time.Now().Add(handOverTimeout); err != nil {
+		c.handOver.to = 0
+	}
+	return err
 }
 
 // acquireSlot waits until few other copies have stopped for a hand-over, so that each pause is short. It returns false if the request has expired.

@@ -82,6 +82,9 @@ func (s *Shards) inspectCopy(c *localCopy, st *shard.Status, problem string) *cl
 			out.Followers = append(out.Followers, &clusterpb.FollowerStatus{ReplicaId: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: uint64(max(f.BytesLeft, 0))})
 		}
 	}
+	if st != nil {
+		out.Warnings = st.Warnings
+	}
 	out.Bytes, out.Waiting = uint64(max(latest.Bytes, 0)), cmp.Or(problem, latest.Failure, waiting)
 	if v := c.serving.Load(); v != nil {
 		lease, ok := s.store.Lease(c.id) // not Shards.leads, which counts a request

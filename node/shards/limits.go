@@ -8,7 +8,7 @@ const (
 	fenceTimeout = 2 * time.Second
 	// ownFenceGrace is how long a new leader waits for its own storage once the other answers suffice to choose another copy. Usually it holds as much.
 	ownFenceGrace = 250 * time.Millisecond
-	// callTimeout limits Follow and Confirm, and longCallTimeout Lead and Drop, which may have to recover or delete much data.
+	// callTimeout limits Follow and Confirm, and longCallTimeout Drop and a Lead without progress, which may have to delete or recover much data.
 	callTimeout     = 10 * time.Second
 	longCallTimeout = 5 * time.Minute
 	// A storage refuses a copy after refusalFailures failures over at least refusalTime, which is longer than the restart of an agent. The refusal holds for
@@ -27,6 +27,8 @@ const (
 	transferRetry = 500 * time.Millisecond
 	// handOverTimeout limits a planned hand-over. After that the leader continues.
 	handOverTimeout = 5 * time.Second
+	// prepareTimeout limits PrepareYield, which may write a large buffer pool to disk.
+	prepareTimeout = time.Minute
 	// coresPerHandOver limits the copies of a node that have stopped for a hand-over. Each takes some 10 ms of CPU time on the nodes of the shard, so that more at
 	// once only make all pauses longer.
 	coresPerHandOver = 2

@@ -3,6 +3,7 @@ package shards
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -105,8 +106,12 @@ func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) err
 	}
 	epoch := uint64(goal.Epoch)
 	goal.Leads = func() bool { return s.leads(c, epoch) }
-	call, cancel := context.WithTimeout(ctx, longCallTimeout)
+	call, cancel := context.WithCancel(ctx)
 	defer cancel()
+	s.wg.Go(func() {
+		defer cancel()
+		awaitStall(call, func() []shard.Follower { return s.readFollowers(call, c) })
+	})
 	if err := c.group.Storage.Lead(call, goal); err != nil {
 		if ctx.Err() == nil {
 			s.onFailed(c, "cannot lead: "+reasonOf(err))
@@ -126,6 +131,29 @@ func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) err
 	return nil
 }
 
+// awaitStall returns when ctx ends, or when the followers have made no progress for longCallTimeout. A new leader may have to wait for hours until a copy is
+// complete, and a new epoch would restart that copy.
+func awaitStall(ctx context.Context, read func() []shard.Follower) {
+	for previous := []shard.Follower(nil); ; {
+		select {
+		case <-time.After(longCallTimeout):
+		case <-ctx.Done():
+			return
+		}
+		current := read()
+		if !slices.ContainsFunc(current, func(f shard.Follower) bool { return !f.CaughtUp && f.BytesLeft > 0 && !slices.Contains(previous, f) }) {
+			return
+		}
+		previous = current
+	}
+}
+
+// readFollowers returns what the storage reports about the followers of a copy now.
+func (s *Shards) readFollowers(ctx context.Context, c *localCopy) []shard.Follower {
+	_, _ = s.monitors[c.group].read(ctx, c.shard) // a storage that does not answer shows no progress
+	return s.latestStatus(c.id).Followers
+}
+
 // confirm makes the leader use the current members.
 func (s *Shards) confirm(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
 	goal, err := s.goal(c, f)
@@ -139,6 +167,27 @@ func (s *Shards) confirm(ctx context.Context, c *localCopy, f leadership.Facts, 
 	}
 	c.update(func() { c.core.OnConfirmed(step.Epoch, goal.Generation) })
 	s.observer.OnShardChanged(c.id)
+	return nil
+}
+
+// setPaused tells a storage that runs servers whether the shard is paused, unless it knows.
+func (c *localCopy) setPaused(ctx context.Context, paused bool) error {
+	if c.group == nil {
+		return nil
+	}
+	supervisor, ok := c.group.Storage.(shard.Supervisor)
+	c.mu.Lock()
+	known := c.paused != nil && *c.paused == paused
+	c.mu.Unlock()
+	if !ok || known {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	defer cancel()
+	if err := supervisor.SetPaused(ctx, c.shard, paused); err != nil {
+		return err
+	}
+	c.update(func() { c.paused = &paused })
 	return nil
 }
 

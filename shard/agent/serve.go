@@ -96,6 +96,9 @@ func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb
 	if _, ok := a.storage.(shard.Throttler); ok && slices.Contains(req.Features, agentwire.FeatureThrottle) {
 		resp.Features = append(resp.Features, agentwire.FeatureThrottle)
 	}
+	if _, ok := a.storage.(shard.Supervisor); ok && slices.Contains(req.Features, agentwire.FeatureSupervise) {
+		resp.Features = append(resp.Features, agentwire.FeatureSupervise)
+	}
 	return resp, nil
 }
 

@@ -87,6 +87,24 @@ func (a *server) LimitCopying(ctx context.Context, req *agentpb.LimitCopyingRequ
 	return &agentpb.LimitCopyingResponse{}, t.LimitCopying(ctx, req.BytesPerSecond)
 }
 
+// PrepareYield implements agentpb.AgentServer.
+func (a *server) PrepareYield(ctx context.Context, req *agentpb.PrepareYieldRequest) (*agentpb.PrepareYieldResponse, error) {
+	s, ok := a.storage.(shard.Supervisor)
+	if !ok {
+		return a.UnimplementedAgentServer.PrepareYield(ctx, req)
+	}
+	return &agentpb.PrepareYieldResponse{}, s.PrepareYield(ctx, shard.ID(req.Shard), shard.Epoch(req.Epoch), agentwire.DecodeMember(req.To))
+}
+
+// SetPaused implements agentpb.AgentServer.
+func (a *server) SetPaused(ctx context.Context, req *agentpb.SetPausedRequest) (*agentpb.SetPausedResponse, error) {
+	s, ok := a.storage.(shard.Supervisor)
+	if !ok {
+		return a.UnimplementedAgentServer.SetPaused(ctx, req)
+	}
+	return &agentpb.SetPausedResponse{}, s.SetPaused(ctx, shard.ID(req.Shard), req.Paused)
+}
+
 // decode decodes a copy, and connects its Notify to Watch.
 func (a *server) decode(m *agentpb.Copy) shard.Copy {
 	c := agentwire.DecodeCopy(m)
