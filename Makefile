@@ -15,8 +15,8 @@ help: ## list these targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-14s %s\n", $$1, $$2}'
 
 .PHONY: build
-build: ## build bin/cairn, static
-	CGO_ENABLED=0 go build -trimpath -buildvcs=$(VCS) -o bin/cairn ./cmd/cairn
+build: ## build bin/cairn and its agent for PostgreSQL, static
+	CGO_ENABLED=0 go build -trimpath -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./cmd/cairn-postgres
 
 .PHONY: shardkv
 shardkv: ## build bin/shardkv, the sample database

@@ -38,10 +38,13 @@ func newShardGroupCreate(e env) *cobra.Command {
 		Long: `Create a group of shards, and return when they exist. Start the database first: each copy needs a node with a storage agent. The number of shards
 is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 		Example: `  cairn shard-group create orders --shards 256
-  cairn shard-group create orders --shards 256 --replicas 5 --constraint +region=eu:3 --leaders ~zone=a`,
+  cairn shard-group create orders --shards 256 --replicas 5 --constraint +region=eu:3 --leaders ~zone=a
+  cairn shard-group create pg --storage postgres`,
 		Args: cobra.ExactArgs(1),
 	}
-	shards := c.Flags().Uint32("shards", 0, "number of shards, 1 to 100000 (required)")
+	shards := c.Flags().Uint32("shards", 0, "number of shards, 1 to 100000 (required without --storage)")
+	storage := c.Flags().String("storage", "", "use the defaults for a `DATABASE` that Cairn has an agent for: postgres or etcd; each shard is one cluster of it")
+	completeValues(c, "storage", "postgres", "etcd")
 	replicas := c.Flags().Uint32("replicas", 3, "copies of each shard")
 	acks := c.Flags().String("acks", "majority", "copies that must have a write before the client is told: majority, or async: the leader alone")
 	election := c.Flags().String("election", "cairn", "who elects the leader of a shard: cairn, or database if it has a consensus protocol such as Raft")
@@ -49,7 +52,8 @@ is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 	constraints := c.Flags().StringSlice("constraint", nil, "`CONSTRAINT` for the nodes of the copies, such as +region=eu:2 (see cairn policy set --help)")
 	leaders := c.Flags().StringSlice("leaders", nil, "`PREFERENCE` for the nodes of the leaders, such as +zone=a")
 	dry := dryRunFlag(c)
-	_ = c.MarkFlagRequired("shards") // the flag was defined above
+	c.MarkFlagsOneRequired("shards", "storage")
+	c.MarkFlagsMutuallyExclusive("election", "storage")
 	completeValues(c, "acks", "majority", "async")
 	runWithClient(c, e, groupTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		p := &metapb.PolicyRecord{}
@@ -59,6 +63,9 @@ is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 		}
 		if len(*leaders) > 0 {
 			problems = append(problems, policy.Set(p, "leaders="+strings.Join(*leaders, ",")))
+		}
+		if *storage != "" {
+			problems = append(problems, storageDefaults(*storage, shards, election))
 		}
 		group := &metapb.ShardGroup{Shards: *shards}
 		if group.Election = metapb.ShardElection(metapb.ShardElection_value["SHARD_ELECTION_"+strings.ToUpper(*election)]); group.Election == 0 {
@@ -89,6 +96,19 @@ is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 		return out.shardGroups([]*metapb.KeyspaceRecord{resp.Keyspace})
 	})
 	return c
+}
+
+// storageDefaults applies --storage to the other flags.
+func storageDefaults(storage string, shards *uint32, election *string) error {
+	*shards = max(*shards, 1)
+	switch storage {
+	case "postgres":
+	case "etcd":
+		*election = "database"
+	default:
+		return fmt.Errorf("--storage: unknown value %q (valid: postgres, etcd)", storage)
+	}
+	return nil
 }
 
 func newShardGroupLs(e env) *cobra.Command {

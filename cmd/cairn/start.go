@@ -53,6 +53,7 @@ type startFlags struct {
 	watchProgress            time.Duration
 	logLevel, logFormat      string
 	pprof                    string
+	postgres                 string
 }
 
 func newStart(e env) *cobra.Command {
@@ -94,6 +95,14 @@ With systemd, set RestartPreventExitStatus=10.`,
 			if err != nil {
 				return err
 			}
+			if f.postgres != "" {
+				agent, err := findPostgresAgent(f.postgres)
+				if err != nil {
+					return &usageError{[]error{err}}
+				}
+				cfg.Shards = append(cfg.Shards, agent.group)
+				go agent.supervise(c.Context(), cfg.Logger)
+			}
 			if e.getenv("GOGC") == "" {
 				debug.SetGCPercent(gcPercent)
 			}
@@ -118,6 +127,7 @@ func (f *startFlags) register(c *cobra.Command) {
 	fs.IntVar(&f.expect, "bootstrap-expect", 0, "create a cluster as soon as `N` nodes, including this one, have found each other")
 	fs.BoolVar(&f.replaceLost, "replace-lost", false, "join as a new node, and retire the previous node at this address, whose store is lost")
 	fs.StringArrayVar(&f.agents, "agent", nil, "manage the shards of the database that serves `group=NAME,socket=PATH,endpoint=HOST:PORT`: the Unix socket is for Cairn, the endpoint for others; can be repeated")
+	fs.StringVar(&f.postgres, "postgres", "", "manage PostgreSQL as configured in `FILE`, with the agent cairn-postgres (see its --help)")
 	fs.StringToStringVar(&f.listenKeyspace, "listen-keyspace", nil, "for the clients of single keyspaces, also listen on `NAME=HOST:PORT,...`")
 	fs.Lookup("listen-keyspace").DefValue = "" // the help would show []
 	fs.Int64Var(&f.splitBytes, "split-bytes", base.SplitBytes, "split a range of a sharded keyspace when it exceeds `BYTES`")

@@ -26,6 +26,7 @@ var layers = []struct {
 	{layer: 3, packages: []string{"client"}, sees: []string{"internal", "api", "meta/route", "shard"}},
 	{layer: 3, packages: []string{"linearizability"}, sees: []string{"internal", "api"}},
 	{layer: 4, packages: []string{"examples/shardkv"}, sees: []string{"api", "client", "shard"}},
+	{layer: 4, packages: []string{"agents/postgres"}, sees: []string{"shard"}},
 	{layer: 4, packages: []string{"node/store"}},
 	{layer: 4, packages: []string{"node/systable"}},
 	{layer: 4, packages: []string{"node/events"}},
@@ -68,7 +69,7 @@ var foreign = []struct {
 }{
 	{"github.com/cockroachdb/pebble", nil, []string{"kv/engine", "examples"},
 		"use the Engine interface of kv/engine"},
-	{"github.com/prometheus", nil, []string{"node/server"},
+	{"github.com/prometheus", nil, []string{"node/server", "agents"},
 		"use plain counters, which node/server exports"},
 	{"go.opentelemetry.io", nil, []string{"node/server"},
 		"node/server creates all spans"},

@@ -1,0 +1,181 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+	"syscall"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Adoption
+//
+// A running primary becomes the first leader without a restart, and keeps its timeline. No other copy is whole, so no other can be chosen. The primary keeps its
+// own rule for acknowledgements until a majority streams from it. Only after it has Cairn's rule do the standbys become whole.
+
+var errReleased = errors.New("the server was released: drop its shard group")
+
+// foreignServer is a running server that the agent does not manage yet.
+type foreignServer struct {
+	Standby                        bool
+	SystemID                       uint64
+	Port                           int
+	ConfigFile, HBAFile, Libraries string
+}
+
+// inspectForeign returns a session on the server in the adopted directory, or an error if the agent could not manage that server.
+func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignServer, err error) {
+	if err := in.checkVersion(); err != nil {
+		return nil, f, err
+	}
+	if !in.server.running() {
+		return nil, f, refuse("adopt: no server of user %s runs in %s: start it, or remove the directory to have it cloned", in.agent.superuser, in.server.data)
+	}
+	conn, err := in.connect(ctx)
+	if err != nil {
+		return nil, f, refuse("adopt: %w: pg_hba.conf needs the rule `local all %s peer`", err, in.agent.superuser)
+	}
+	f, err = queryOne[foreignServer](ctx, conn, `
+		select pg_is_in_recovery(), system_identifier, current_setting('port')::int, current_setting('config_file'), current_setting('hba_file'),
+		       current_setting('shared_preload_libraries')
+		from pg_control_system()`)
+	_, listed := in.agent.settings.Load().Parameters["shared_preload_libraries"]
+	switch {
+	case err != nil:
+	case f.Port != in.port:
+		err = refuse("adopt: the server in %s uses port %d, but shard %d needs port %d: change listen", in.server.data, f.Port, in.id, in.port)
+	case f.Libraries != "" && !listed && !strings.Contains(f.Libraries, "cairn"):
+		err = refuse("adopt: the server in %s loads libraries: add `shared_preload_libraries: %s` to parameters", in.server.data, f.Libraries)
+	case !f.Standby && exists(in.server.path("standby.signal")):
+		err = refuse("adopt: the primary in %s is managed by another agent, or %s was deleted: stop the server, and start it again", in.server.data, in.dir)
+	}
+	if err != nil {
+		return nil, f, errors.Join(err, conn.Close(ctx))
+	}
+	return conn, f, nil
+}
+
+// foreignPrimary returns what a primary holds that is still to be adopted. ok is false if there is none.
+func (in *instance) foreignPrimary(ctx context.Context) (held shard.Held, ok bool, err error) {
+	if phase := in.state.Load().Phase; !in.adopts || phase != absent && phase != empty || isEmpty(in.server.data) {
+		return held, false, nil
+	}
+	conn, f, err := in.inspectForeign(ctx)
+	if err != nil {
+		return held, false, err
+	}
+	defer conn.Close(ctx)
+	if f.Standby {
+		return held, false, nil
+	}
+	err = conn.QueryRow(ctx, "select "+sqlTimeline+", "+sqlFlushed).Scan(&held.Position.Epoch, &held.Position.Offset)
+	held.Whole, held.History = true, uint64(held.Position.Epoch)-1
+	return held, err == nil, err
+}
+
+// adoptPrimary takes over a running primary.
+func (in *instance) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, error) {
+	conn, f, err := in.inspectForeign(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close(ctx)
+	if f.Standby {
+		return nil, fmt.Errorf("adopt: the server in %s is a standby", in.server.data)
+	}
+	in.log.Info("adopting the primary; waiting for its standbys", "path", in.server.data)
+	if _, err := in.writeHBA(f.HBAFile); err != nil {
+		return nil, err
+	}
+	in.server.signal(syscall.SIGHUP)
+	if err := errors.Join(in.ensureAgentRole(ctx, conn), ensureSlots(ctx, conn, c)); err != nil {
+		return nil, err
+	}
+	err = poll(ctx, func() (bool, error) {
+		senders, err := querySenders(ctx, conn)
+		if err == nil {
+			err = in.reportFollowers(ctx, conn, c, senders)
+		}
+		return c.Committed(func(m shard.Member) uint64 {
+			if s := findSender(senders, copyName(m.Replica)); m.Replica == c.Replica || s.Streaming && s.Replayed > 0 {
+				return 1
+			}
+			return 0
+		}) == 1, err
+	})
+	if err != nil {
+		return nil, fmt.Errorf("adopt: wait for a majority of the standbys: %w", err)
+	}
+	if err := in.update(func(s *state) { f.record(s, whole, c.Epoch); s.Primary = true }); err != nil {
+		return nil, err
+	}
+	return in.setRule(ctx, c, "")
+}
+
+// adoptStandby takes over a running standby. From the next step on, it streams from the leader.
+func (s *standby) adoptStandby(ctx context.Context) error {
+	conn, f, err := s.inspectForeign(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close(ctx)
+	if !f.Standby {
+		return refuse("%s is not a standby of the leader at %s: it was left alone", s.server.data, s.copy.Leader.Endpoint)
+	} else if f.SystemID != s.source.SystemID {
+		return s.otherCluster(f.SystemID)
+	}
+	s.log.Info("adopting the standby", "path", s.server.data)
+	err = s.update(func(st *state) {
+		f.record(st, recovering, s.copy.Epoch)
+		st.Attached, st.Floor = s.copy.Epoch, shard.Position{Epoch: s.source.Timeline, Offset: s.source.Flushed}
+	})
+	return errors.Join(progress("connecting"), err)
+}
+
+func (f *foreignServer) record(s *state, p phase, e shard.Epoch) {
+	s.Phase, s.SystemID, s.Adopted, s.ConfigFile, s.HBAFile = p, f.SystemID, e, f.ConfigFile, f.HBAFile
+}
+
+func (s *standby) otherCluster(id uint64) error {
+	return refuse("%s belongs to another cluster (system identifier %d, not %d): it was left alone", s.server.data, id, s.source.SystemID)
+}
+
+// Release hands the servers of this node back to the operator, without a restart. Replication continues as it is, but nothing fences or fails over any more, and
+// dropping the group deletes no data. All shards must be paused.
+func (a *Agent) Release(ctx context.Context) error {
+	for _, in := range a.all() {
+		if st := in.state.Load(); st.Phase != absent && !st.Paused {
+			return fmt.Errorf("shard %d is not paused: run cairn shard pause %s/%[1]d", in.id, a.cfg.Group)
+		}
+	}
+	for _, in := range a.all() {
+		if err := in.do(ctx, func() error { return in.release() }); err != nil {
+			return fmt.Errorf("shard %d: %w", in.id, err)
+		}
+	}
+	return nil
+}
+
+func (in *instance) release() error {
+	st := in.state.Load()
+	if st.Phase == absent {
+		return nil
+	}
+	in.stopTask()
+	if err := in.update(func(s *state) { s.Released = true }); err != nil || !st.hasData() {
+		return err
+	}
+	in.server.signalAll("", syscall.SIGCONT)
+	in.warn(aboutProblem, "%v", errReleased)
+	if st.Primary {
+		if err := os.RemoveAll(in.server.path("standby.signal")); err != nil {
+			return err
+		}
+	}
+	return in.reconfigure()
+}

@@ -1,0 +1,253 @@
+// Package postgres lets Cairn manage PostgreSQL 15 and later. Each shard is one PostgreSQL cluster, and each of its copies is a server on another node.
+//
+// Agent implements shard.Storage with PostgreSQL's own means: streaming replication with a quorum of synchronous standbys, promotion, pg_rewind and
+// pg_basebackup. docs/postgres.md is the tutorial, and docs/rfc/0011-postgres.md has the argument for its safety.
+//
+//	agent.go      the calls of Cairn; start here
+//	instance.go   one copy, and its background task
+//	fence.go      stop replication, and find the position
+//	lead.go       promote, confirm, hand over
+//	primary.go    watch a primary and its lease
+//	standby.go    keep a standby streaming
+//	rebuild.go    initdb, clone, rewind
+//	slots.go      replication slots
+//	adopt.go      take over a running server, and hand it back
+//	module/       the part of fencing that runs inside the server
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"os"
+	"os/user"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Agent runs the PostgreSQL servers of one node. Pass it to agent.Serve. It is safe for concurrent use.
+type Agent struct {
+	cfg       Config
+	log       *slog.Logger
+	major     int    // version of the programs
+	module    string // empty: none
+	superuser string
+	password  string
+	diskBytes uint64 // size of the file system
+
+	applying sync.Mutex
+	settings atomic.Pointer[Settings]
+	copyRate atomic.Int64 // bytes per second; 0: new clones wait
+
+	mu        sync.Mutex
+	instances map[shard.ID]*instance
+}
+
+// oldestMinor lists the first releases in which commits wait for standbys immediately after a start. All releases of later versions do.
+var oldestMinor = map[int]int{15: 13, 16: 9, 17: 5}
+
+// Open returns the agent for cfg.Directory, which must exist. No other agent may use it. Open kills the primaries of a previous agent, because their epochs have
+// ended. Its standbys continue.
+func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
+	a := &Agent{cfg: cfg, log: log, instances: map[shard.ID]*instance{}}
+	a.settings.Store(&cfg.Settings)
+	a.copyRate.Store(1 << 30)
+	entries, err := os.ReadDir(cfg.Directory)
+	if err != nil {
+		return nil, err
+	}
+	for _, e := range entries {
+		if id, err := strconv.ParseUint(e.Name(), 10, 32); err == nil {
+			in, err := a.instance(shard.ID(id))
+			if err == nil && !in.state.Load().Released {
+				err = in.killPrimary(ctx)
+			}
+			if err != nil {
+				return nil, err
+			}
+		}
+	}
+	if err := a.inspectMachine(ctx); err != nil {
+		return nil, err
+	}
+	_, err = writeFile(a.passfile(), passfileLine("*", "*", a.password))
+	return a, err
+}
+
+// Check returns the error that Open would return for the programs, files and settings in cfg. It changes nothing.
+func Check(ctx context.Context, cfg Config) error { return (&Agent{cfg: cfg}).inspectMachine(ctx) }
+
+// inspectMachine checks the programs, files and settings that the configuration names.
+func (a *Agent) inspectMachine(ctx context.Context) error {
+	version, err := server{bin: a.cfg.BinDir}.run(ctx, "postgres", "--version")
+	if err != nil {
+		return fmt.Errorf("bin_dir: %w", err)
+	}
+	var minor int
+	_, _ = fmt.Sscanf(version, "postgres (PostgreSQL) %d.%d", &a.major, &minor) // a beta has no minor version
+	if a.major < 15 || minor < oldestMinor[a.major] {
+		return fmt.Errorf("%s has PostgreSQL %d.%d: want at least 15.13, 16.9 or 17.5", a.cfg.BinDir, a.major, minor)
+	}
+	self, err := user.LookupId(fmt.Sprint(os.Geteuid())) // user.Current is cached from before a switch of users
+	if err != nil {
+		return err
+	}
+	var disk syscall.Statfs_t
+	if err := syscall.Statfs(a.cfg.Directory, &disk); err != nil {
+		return err
+	}
+	a.superuser, a.diskBytes = self.Username, disk.Blocks*uint64(disk.Bsize)
+	if a.module, err = a.cfg.modulePath(ctx); err != nil {
+		return err
+	}
+	if a.password, err = readPassword(a.cfg.PasswordFile); err != nil {
+		return fmt.Errorf("password_file, read as user %s: %w", a.superuser, err)
+	}
+	return a.checkSettings(ctx, &a.cfg.Settings)
+}
+
+// Close stops the servers, except those of paused shards that do not lead. Call it after agent.Serve has returned.
+func (a *Agent) Close(ctx context.Context) error {
+	all := a.all()
+	errs := make([]error, len(all))
+	var wg sync.WaitGroup
+	for i, in := range all {
+		wg.Go(func() { errs[i] = in.do(ctx, func() error { return in.close(ctx) }) })
+	}
+	wg.Wait()
+	return errors.Join(errs...)
+}
+
+// Fence implements shard.Storage.
+func (a *Agent) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (held shard.Held, err error) {
+	err = a.call(ctx, id, e, func(in *instance) error {
+		held, err = in.fence(ctx, e)
+		return err
+	})
+	return held, err
+}
+
+// Follow implements shard.Storage.
+func (a *Agent) Follow(ctx context.Context, c shard.Copy) error {
+	if c.History == 0 {
+		return errors.New("PostgreSQL does not elect its leaders: create the group with --storage postgres")
+	}
+	return a.call(ctx, c.ID, c.Epoch, func(in *instance) error { return in.follow(ctx, c) })
+}
+
+// Lead implements shard.Storage.
+func (a *Agent) Lead(ctx context.Context, c shard.Copy) error {
+	return a.call(ctx, c.ID, c.Epoch, func(in *instance) error { return in.lead(ctx, c) })
+}
+
+// Confirm implements shard.Storage.
+func (a *Agent) Confirm(ctx context.Context, c shard.Copy) error {
+	return a.callPrimary(ctx, c.ID, c.Epoch, func(p *primary) error { return p.confirm(ctx, c) })
+}
+
+// PrepareYield implements shard.Supervisor.
+func (a *Agent) PrepareYield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) error {
+	return a.callPrimary(ctx, id, e, func(p *primary) error { return p.prepareYield(ctx, to) })
+}
+
+// Yield implements shard.Storage. It shuts the server down, so it cannot be taken back: if it fails, the next Lead fails too, and the epoch ends.
+func (a *Agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (at shard.Position, err error) {
+	err = a.callPrimary(ctx, id, e, func(p *primary) error {
+		at, err = p.yield(ctx, to)
+		return err
+	})
+	return at, err
+}
+
+// SetPaused implements shard.Supervisor.
+func (a *Agent) SetPaused(_ context.Context, id shard.ID, paused bool) error {
+	in, err := a.instance(id)
+	if err != nil {
+		return err
+	}
+	return in.update(func(s *state) { s.Paused = paused })
+}
+
+// Drop implements shard.Storage. It deletes only data that the agent has created or adopted, and has not released.
+func (a *Agent) Drop(ctx context.Context, id shard.ID) error {
+	in, err := a.instance(id)
+	if err != nil {
+		return err
+	}
+	return in.do(ctx, func() error { return in.drop(ctx) })
+}
+
+// Status implements shard.Storage. It answers from memory.
+func (a *Agent) Status(_ context.Context, ids ...shard.ID) (all []shard.Status, _ error) {
+	for _, in := range a.all() {
+		if st := in.status(); (len(ids) == 0 || slices.Contains(ids, in.id)) && (!st.Held.Missing || st.Failure != "" || len(st.Followers) > 0) {
+			all = append(all, st)
+		}
+	}
+	return all, nil
+}
+
+// Latency implements shard.Throttler. PostgreSQL does not report the latency of its clients.
+func (a *Agent) Latency(context.Context) (time.Duration, error) { return 0, nil }
+
+// LimitCopying implements shard.Throttler. The limit applies to each clone that starts afterwards.
+func (a *Agent) LimitCopying(_ context.Context, bytesPerSecond int64) error {
+	a.copyRate.Store(bytesPerSecond)
+	return nil
+}
+
+// call runs f when no other call for the copy runs, unless the copy refuses the epoch.
+func (a *Agent) call(ctx context.Context, id shard.ID, e shard.Epoch, f func(*instance) error) error {
+	in, err := a.instance(id)
+	if err != nil {
+		return err
+	}
+	return in.do(ctx, func() error {
+		switch st := in.state.Load(); {
+		case st.Released:
+			return errReleased
+		case e < st.Epoch:
+			return fmt.Errorf("epoch %d has ended: %s has accepted epoch %d", e, in.dir, st.Epoch)
+		}
+		return f(in)
+	})
+}
+
+func (a *Agent) callPrimary(ctx context.Context, id shard.ID, e shard.Epoch, f func(*primary) error) error {
+	return a.call(ctx, id, e, func(in *instance) error {
+		if p := in.primary.Load(); p != nil && p.epoch == e && p.open.Load() {
+			return f(p)
+		}
+		return fmt.Errorf("the server does not lead at epoch %d", e)
+	})
+}
+
+// instance returns the copy of a shard, which may be absent.
+func (a *Agent) instance(id shard.ID) (*instance, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.instances[id] == nil {
+		in, err := newInstance(a, id)
+		if err != nil {
+			return nil, err
+		}
+		a.instances[id] = in
+	}
+	return a.instances[id], nil
+}
+
+// all returns the copies in the order of their shards.
+func (a *Agent) all() []*instance {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return slices.SortedFunc(maps.Values(a.instances), func(x, y *instance) int { return cmp.Compare(x.id, y.id) })
+}

@@ -1,0 +1,164 @@
+package postgres
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Config is the agent's configuration file. docs/postgres-reference.md describes it for operators.
+type Config struct {
+	Group     string `yaml:"group"`     // default: pg
+	Directory string `yaml:"directory"` // for the agent's files, and the servers' data
+	Listen    string `yaml:"listen"`    // HOST:PORT of shard 0, as clients and other nodes reach it; shard n uses PORT+n
+	HTTP      string `yaml:"http"`      // address of health checks and metrics; default: HOST:8008
+	BinDir    string `yaml:"bin_dir"`   // default: the newest version that is installed
+	Module    string `yaml:"module"`    // path of the fencing module, or "none"; default: the installed one, if any
+	User      string `yaml:"user"`      // runs the servers if the agent is started as root; default: postgres
+
+	PasswordFile          string `yaml:"password_file"`           // of the role with which agents and standbys connect
+	SuperuserPasswordFile string `yaml:"superuser_password_file"` // set when a database is created; optional
+
+	// UnresponsiveAfter is how long a primary may fail to answer before it is replaced.
+	UnresponsiveAfter time.Duration `yaml:"unresponsive_after"`
+	// Adopt names the data directories of shards that exist already. The agent never creates a database for these shards.
+	Adopt map[shard.ID]string `yaml:"adopt"`
+
+	Settings `yaml:",inline"`
+}
+
+// Settings are the part of Config that can change while the agent runs.
+type Settings struct {
+	Parameters map[string]string `yaml:"parameters"`
+	HBA        []string          `yaml:"pg_hba"`
+}
+
+// ReadConfig reads, completes and validates a configuration file. Relative paths in it start at its directory.
+func ReadConfig(path string) (Config, error) {
+	data, err := os.ReadFile(path)
+	if err != nil {
+		return Config{}, err
+	}
+	dir, err := filepath.Abs(filepath.Dir(path))
+	if err != nil {
+		return Config{}, err
+	}
+	c, err := parseConfig(data, dir)
+	if err != nil {
+		return Config{}, fmt.Errorf("%s: %w", path, err)
+	}
+	return c, nil
+}
+
+func parseConfig(data []byte, dir string) (c Config, err error) {
+	d := yaml.NewDecoder(bytes.NewReader(data))
+	d.KnownFields(true)
+	if err := d.Decode(&c); err != nil && !errors.Is(err, io.EOF) {
+		return c, err
+	}
+	resolve := func(path string) string {
+		if path == "" || path == "none" {
+			return path
+		} else if filepath.IsAbs(path) {
+			return filepath.Clean(path)
+		}
+		return filepath.Join(dir, path)
+	}
+	for _, p := range []*string{&c.Directory, &c.BinDir, &c.Module, &c.PasswordFile, &c.SuperuserPasswordFile} {
+		*p = resolve(*p)
+	}
+	for id, p := range c.Adopt {
+		c.Adopt[id] = resolve(p)
+	}
+	c.EnsureDefaults()
+	return c, c.Validate()
+}
+
+// EnsureDefaults sets the fields that are empty and have a default.
+func (c *Config) EnsureDefaults() {
+	host, _, _ := net.SplitHostPort(c.Listen)
+	c.Group, c.User, c.HTTP = cmp.Or(c.Group, "pg"), cmp.Or(c.User, "postgres"), cmp.Or(c.HTTP, net.JoinHostPort(host, "8008"))
+	c.UnresponsiveAfter = cmp.Or(c.UnresponsiveAfter, defaultUnresponsiveAfter)
+	if installed := BinDirs(); c.BinDir == "" && len(installed) > 0 {
+		c.BinDir = installed[len(installed)-1]
+	}
+}
+
+// Validate returns all problems of the configuration.
+func (c *Config) Validate() error {
+	errs := []error{c.Settings.validate()}
+	require := func(ok bool, format string, args ...any) {
+		if !ok {
+			errs = append(errs, fmt.Errorf(format, args...))
+		}
+	}
+	host, port, err := address(c.Listen, 0)
+	require(err == nil && host != "" && port > 0 && !net.ParseIP(host).IsUnspecified(),
+		"listen: %q is not the HOST:PORT at which other nodes reach this one, such as db1:5432", c.Listen)
+	_, _, err = net.SplitHostPort(c.HTTP)
+	require(err == nil, "http: %q is not HOST:PORT", c.HTTP)
+	require(c.Directory != "", "directory: required, such as /var/lib/cairn-postgres")
+	require(len(c.Directory)+len("/.s.PGSQL.65535") <= maxSocketPath, "directory: %s is too long for the Unix sockets in it", c.Directory)
+	require(c.PasswordFile != "", "password_file: required; create it with `openssl rand -hex 16`, and copy it to all nodes")
+	require(c.BinDir != "", "bin_dir: PostgreSQL was not found: install it, or name the directory of its programs")
+	require(c.UnresponsiveAfter >= time.Second, "unresponsive_after: %s is less than 1s", c.UnresponsiveAfter)
+	for id, dir := range c.Adopt {
+		require(filepath.IsAbs(dir), "adopt: shard %d needs a data directory", id)
+	}
+	return errors.Join(errs...)
+}
+
+// Socket returns the socket on which the agent serves its Cairn node.
+func (c *Config) Socket() string { return filepath.Join(c.Directory, "agent.sock") }
+
+// BinDirs returns the directories with the programs of the installed versions of PostgreSQL, oldest first. Without Debian's layout, it looks in PATH.
+func BinDirs() (dirs []string) {
+	found, _ := filepath.Glob("/usr/lib/postgresql/[1-9][0-9]/bin/postgres") // the pattern is valid
+	if path, err := exec.LookPath("postgres"); len(found) == 0 && err == nil {
+		found = []string{path}
+	}
+	for _, path := range found {
+		dirs = append(dirs, filepath.Dir(path))
+	}
+	return dirs
+}
+
+// address returns where the server of a shard listens, given the endpoint of its node.
+func address(endpoint string, id shard.ID) (host string, port int, err error) {
+	host, digits, err := net.SplitHostPort(endpoint)
+	if err != nil {
+		return "", 0, err
+	}
+	first, err := strconv.ParseUint(digits, 10, 16)
+	if port = int(first) + int(id); err != nil || port >= 1<<16 {
+		return "", 0, fmt.Errorf("%s has no port for shard %d", endpoint, id)
+	}
+	return host, port, nil
+}
+
+// readPassword accepts only ASCII, for which SCRAM needs no normalization.
+func readPassword(path string) (string, error) {
+	data, err := os.ReadFile(path)
+	if err != nil {
+		return "", err
+	}
+	password := strings.TrimRight(string(data), "\r\n")
+	if password == "" || slices.ContainsFunc([]byte(password), func(b byte) bool { return b < ' ' || b > '~' }) {
+		return "", fmt.Errorf("%s: want one line of printable ASCII", path)
+	}
+	return password, nil
+}

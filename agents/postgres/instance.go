@@ -1,0 +1,391 @@
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"maps"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// instance is the copy of one shard. Calls of Cairn run one at a time. Between them, one background task watches the primary or keeps the standby streaming.
+type instance struct {
+	agent  *Agent
+	id     shard.ID
+	dir    string // for the agent's files
+	host   string
+	port   int
+	adopts bool // the shard's data is older than its group
+	server server
+	log    *slog.Logger
+
+	calls *semaphore.Weighted
+	task  *task // guarded by calls
+
+	// Used by the task, and by calls that have stopped it.
+	lastStart    time.Time
+	rewinds      int      // since the copy last streamed
+	missingSlots []string // logical slots of the primary that this standby lacks
+
+	state   atomic.Pointer[state]
+	primary atomic.Pointer[primary] // nil unless its task runs
+
+	files   sync.Mutex        // orders changes of the state and of the server's settings
+	role    *role             // nil until the first call
+	written map[string]string // parameters in postgresql.auto.conf; nil: unknown
+
+	mu       sync.Mutex
+	observed observation
+	warnings map[topic]string
+}
+
+type task struct {
+	epoch  shard.Epoch
+	cancel context.CancelFunc
+	done   chan struct{}
+}
+
+// observation is what the agent has last seen of a copy.
+type observation struct {
+	shard.Status
+	activity  string // what the agent does, such as "cloning"
+	streaming bool   // it is a standby that receives the WAL of the leader
+	lag       int64  // bytes that such a standby has not replayed
+}
+
+// topic identifies a warning, so that a later one replaces it.
+type topic int
+
+const (
+	aboutProblem topic = iota // why the copy neither leads nor streams
+	aboutModule
+	aboutRestart
+	aboutDrift
+	aboutSlots
+)
+
+// refusal is an error that retries cannot fix. It ends a standby's task, so that Cairn records it, and may place the copy elsewhere.
+type refusal struct{ error }
+
+func refuse(format string, args ...any) error { return refusal{fmt.Errorf(format, args...)} }
+
+var errPaused = errors.New("the shard is paused, so the agent leaves the server alone")
+
+func newInstance(a *Agent, id shard.ID) (*instance, error) {
+	dir := filepath.Join(a.cfg.Directory, fmt.Sprint(id))
+	host, port, err := address(a.cfg.Listen, id)
+	if err != nil {
+		return nil, err
+	}
+	st, err := readState(dir)
+	if err != nil {
+		return nil, err
+	}
+	in := &instance{
+		agent: a, id: id, dir: dir, host: host, port: port, adopts: a.cfg.Adopt[id] != "", log: a.log.With("shard", id),
+		server: server{bin: a.cfg.BinDir, data: cmp.Or(a.cfg.Adopt[id], filepath.Join(dir, "data")), log: filepath.Join(dir, "server.log")},
+		calls:  semaphore.NewWeighted(1), warnings: map[topic]string{},
+	}
+	in.state.Store(st)
+	return in, nil
+}
+
+func (in *instance) do(ctx context.Context, f func() error) error {
+	if err := in.calls.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer in.calls.Release(1)
+	return f()
+}
+
+// startTask runs f in the background. An error of f is the copy's failure.
+func (in *instance) startTask(c shard.Copy, f func(context.Context) error) {
+	ctx, cancel := context.WithCancel(context.Background())
+	t := &task{epoch: c.Epoch, cancel: cancel, done: make(chan struct{})}
+	in.task = t
+	in.observe(func(o *observation) { o.Failure = "" })
+	go in.measure(ctx)
+	go func() {
+		err := f(ctx)
+		failed := ctx.Err() == nil
+		cancel()
+		in.observe(func(o *observation) {
+			if o.activity, o.streaming, o.Followers = "", false, nil; failed {
+				o.Failure = err.Error()
+			}
+		})
+		close(t.done)
+		if failed {
+			in.warn(aboutProblem, "%v", err)
+			c.Notify()
+		}
+	}()
+}
+
+// taskRuns reports whether the copy leads or follows at an epoch.
+func (in *instance) taskRuns(e shard.Epoch) bool {
+	if in.task == nil || in.task.epoch != e {
+		return false
+	}
+	select {
+	case <-in.task.done:
+		return false
+	default:
+		return true
+	}
+}
+
+func (in *instance) stopTask() {
+	if in.task != nil {
+		in.task.cancel()
+		<-in.task.done
+		in.task = nil
+	}
+}
+
+// measure keeps the size of the copy up to date, and its log bounded.
+func (in *instance) measure(ctx context.Context) {
+	for interval := tick; ; interval = min(2*interval, measureInterval) { // a new copy grows at first
+		var bytes int64
+		_ = filepath.WalkDir(in.server.path("base"), func(_ string, e fs.DirEntry, err error) error {
+			if err == nil {
+				if info, err := e.Info(); err == nil { // files come and go
+					bytes += info.Size()
+				}
+			}
+			return ctx.Err()
+		})
+		if ctx.Err() == nil {
+			in.observe(func(o *observation) { o.Bytes = bytes })
+		}
+		if err := in.server.rotateLog(); err != nil {
+			in.log.Warn("cannot rotate the server's log", "error", err)
+		}
+		if wait(ctx, interval) != nil {
+			return
+		}
+	}
+}
+
+// checkData verifies that the data directory is the one that the state describes. If it has disappeared, the copy becomes absent.
+func (in *instance) checkData(ctx context.Context) error {
+	switch st := in.state.Load(); {
+	case st.Phase == absent && !in.adopts && !isEmpty(in.server.data):
+		return refuse("%s contains data that this agent has not created: move it away, or list it under adopt", in.server.data)
+	case !st.hasData():
+		return nil
+	case !exists(in.server.path("PG_VERSION")):
+		in.log.Error("the data directory has disappeared", "path", in.server.data)
+		if err := in.server.kill(ctx); err != nil {
+			return err
+		}
+		return in.update(func(s *state) { *s = state{Epoch: s.Epoch, Paused: s.Paused} })
+	case !st.Primary && !exists(in.server.path("standby.signal")):
+		// Its timeline may collide with one that Cairn assigns, so it must not take part in anything.
+		return errors.Join(refuse("%s was promoted by hand, and was stopped: save what you need, then delete the directory to have it copied again", in.server.data),
+			in.server.stop(ctx))
+	}
+	return nil
+}
+
+// ensureRunning starts the server as a standby, unless it runs.
+func (in *instance) ensureRunning(ctx context.Context) error {
+	if in.server.running() {
+		return nil
+	}
+	if time.Since(in.lastStart) < startInterval {
+		return refusal{in.server.exitError()}
+	}
+	control, err := in.prepareStart(ctx)
+	if err != nil {
+		return err
+	}
+	options, err := in.standbyOptions(ctx, control)
+	if err != nil {
+		return err
+	}
+	return in.start(ctx, options...)
+}
+
+// prepareStart checks a stopped server, and returns its control data.
+func (in *instance) prepareStart(ctx context.Context) (control map[string]string, err error) {
+	st := in.state.Load()
+	if st.Paused {
+		return nil, errPaused
+	}
+	if err := in.checkVersion(); err != nil {
+		return nil, err
+	}
+	if control, err = in.server.controlData(ctx); err != nil {
+		return nil, err
+	}
+	if id := control[systemID]; id != fmt.Sprint(st.SystemID) {
+		return nil, refuse("%s belongs to another cluster (system identifier %s, not %d): move it away", in.server.data, id, st.SystemID)
+	}
+	if err := in.server.kill(ctx); err != nil {
+		return nil, err
+	}
+	return control, errors.Join(in.checkPort(), in.server.trimHistories(), in.reconfigure())
+}
+
+const systemID = "Database system identifier"
+
+func (in *instance) checkVersion() error {
+	version, err := os.ReadFile(in.server.path("PG_VERSION"))
+	if v := strings.TrimSpace(string(version)); err == nil && v != fmt.Sprint(in.agent.major) {
+		return refuse("%s has data of PostgreSQL %s, but %s has version %d: set bin_dir", in.server.data, v, in.server.bin, in.agent.major)
+	}
+	return err
+}
+
+func (in *instance) checkPort() error {
+	l, err := net.Listen("tcp", net.JoinHostPort(in.host, fmt.Sprint(in.port)))
+	if err != nil {
+		return refuse("%w: stop the process that uses the port, or change listen", err)
+	}
+	return l.Close()
+}
+
+// standbyLimits are the parameters that must not be lower on a standby than on its primary, with their defaults and their names in the control data.
+var standbyLimits = []struct {
+	name, control string
+	byDefault     int
+}{
+	{"max_connections", "max_connections setting", 100},
+	{"max_locks_per_transaction", "max_locks_per_xact setting", 64},
+	{"max_prepared_transactions", "max_prepared_xacts setting", 0},
+	{"max_wal_senders", "max_wal_senders setting", 10},
+	{"max_worker_processes", "max_worker_processes setting", 8},
+}
+
+// standbyOptions returns the options that raise standbyLimits to the primary's values. So these shrink on the primary first.
+func (in *instance) standbyOptions(ctx context.Context, control map[string]string) (options []string, err error) {
+	for _, limit := range standbyLimits {
+		needed, _ := strconv.Atoi(control[limit.control])
+		if _, set := in.agent.settings.Load().Parameters[limit.name]; !set && needed <= limit.byDefault {
+			continue
+		}
+		out, err := in.server.run(ctx, "postgres", append([]string{"-C", limit.name, "-D", in.server.data}, in.configOption()...)...)
+		if err != nil {
+			return nil, refusal{err}
+		}
+		if configured, _ := strconv.Atoi(strings.TrimSpace(out)); configured < needed {
+			options = append(options, fmt.Sprintf("--%s=%d", limit.name, needed))
+		}
+	}
+	return options, nil
+}
+
+func (in *instance) configOption() []string {
+	if file := in.state.Load().ConfigFile; file != "" {
+		return []string{"--config-file=" + file}
+	}
+	return nil
+}
+
+// start follows prepareStart.
+func (in *instance) start(ctx context.Context, options ...string) error {
+	in.log.Info("starting the server", "options", options)
+	in.lastStart = time.Now()
+	if err := in.server.start(ctx, append(in.configOption(), options...)); err != nil {
+		return refusal{err}
+	}
+	return nil
+}
+
+// stop shuts down a standby.
+func (in *instance) stop(ctx context.Context, reason string) error {
+	if in.state.Load().Paused {
+		return errPaused
+	}
+	if in.server.running() {
+		in.log.Info("stopping the server", "reason", reason)
+	}
+	in.lastStart = time.Time{}
+	return in.server.stop(ctx)
+}
+
+// close stops the copy because the agent exits.
+func (in *instance) close(ctx context.Context) error {
+	in.stopTask()
+	if st := in.state.Load(); !st.hasData() || st.Released || st.Paused && !st.Primary {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, stopTimeout+queryTimeout)
+	defer cancel()
+	return errors.Join(in.server.stop(ctx), in.killPrimary(ctx))
+}
+
+func (in *instance) drop(ctx context.Context) error {
+	in.stopTask()
+	st := in.state.Load()
+	remove := []string{in.server.data + newSuffix}
+	if !st.Released && (st.hasData() || st.Phase == partial) {
+		in.log.Info("deleting the copy", "path", in.server.data)
+		if err := errors.Join(in.server.stop(ctx), in.update(func(s *state) { s.Phase, s.Primary = partial, false })); err != nil {
+			return err
+		}
+		remove = append(remove, in.server.data, in.server.data+oldSuffix, in.passfile())
+	}
+	for _, path := range append(remove, filepath.Join(in.dir, "state.json")) {
+		if err := os.RemoveAll(path); err != nil {
+			return err
+		}
+	}
+	in.files.Lock()
+	in.role, in.written = nil, nil
+	in.state.Store(&state{})
+	in.files.Unlock()
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	in.observed, in.warnings = observation{}, map[topic]string{}
+	return nil
+}
+
+// observe changes the observation, and returns it.
+func (in *instance) observe(change func(*observation)) observation {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	change(&in.observed)
+	return in.observed
+}
+
+// warn sets the warning about a topic, and logs it if it is new. An empty format clears it.
+func (in *instance) warn(t topic, format string, args ...any) {
+	text := fmt.Sprintf(format, args...)
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if text != "" && text != in.warnings[t] {
+		in.log.Warn("the copy needs attention", "reason", text)
+	}
+	if in.warnings[t] = text; text == "" {
+		delete(in.warnings, t)
+	}
+}
+
+func (in *instance) status() shard.Status {
+	s := in.state.Load()
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	st := in.observed.Status
+	st.ID, st.Held.Whole, st.Held.Missing = in.id, s.Phase == whole, s.Phase == absent
+	for _, t := range slices.Sorted(maps.Keys(in.warnings)) {
+		st.Warnings = append(st.Warnings, in.warnings[t])
+	}
+	return st
+}

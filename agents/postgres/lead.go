@@ -1,0 +1,345 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// lead makes the server the primary, and returns when a majority has a record of its timeline. Until the lease arrives, the module keeps clients waiting.
+func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
+	if p := in.primary.Load(); p != nil && p.epoch == c.Epoch { // a hand-over was cancelled before it reached the agent
+		return p.confirm(ctx, c)
+	}
+	if in.task != nil && in.task.epoch == c.Epoch || in.state.Load().Attached == c.Epoch {
+		return fmt.Errorf("the server has stopped during epoch %d", c.Epoch)
+	}
+	start := time.Now()
+	defer func() {
+		if err != nil {
+			in.stopTask()
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), queryTimeout)
+			defer cancel()
+			err = errors.Join(err, in.killPrimary(ctx))
+		}
+	}()
+	if err := in.accept(ctx, c.Epoch); err != nil {
+		return err
+	}
+	conn, err := in.becomePrimary(ctx, c)
+	if err != nil {
+		return err
+	}
+	defer conn.Close(ctx)
+	if err := errors.Join(in.server.markStandby(), in.ensureAgentRole(ctx, conn), ensureSlots(ctx, conn, c)); err != nil {
+		return err
+	}
+	p := in.watchPrimary(c)
+	if _, err := barrier(ctx, conn, c); err != nil {
+		return err
+	}
+	p.open.Store(true)
+	in.warn(aboutProblem, "")
+	in.log.Info("leading", "epoch", c.Epoch, "timeline", c.History, "rule", quorumRule(c), "took", time.Since(start).Round(time.Millisecond))
+	return nil
+}
+
+// becomePrimary returns a session on the server after it has left recovery, on the timeline c.History.
+func (in *instance) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, error) {
+	switch phase := in.state.Load().Phase; {
+	case phase == whole:
+		return in.promote(ctx, c)
+	case phase != absent && phase != empty:
+		return nil, fmt.Errorf("the copy is %s", phase)
+	case in.adopts:
+		return in.adoptPrimary(ctx, c)
+	}
+	if err := in.initdb(ctx); err != nil {
+		return nil, err
+	}
+	if c.History > 1 {
+		return in.promote(ctx, c)
+	}
+	if err := in.markPrimary(c); err != nil {
+		return nil, err
+	}
+	if _, err := in.prepareStart(ctx); err != nil {
+		return nil, err
+	}
+	if err := errors.Join(os.Remove(in.server.path("standby.signal")), in.start(ctx)); err != nil {
+		return nil, err
+	}
+	return in.awaitSession(ctx)
+}
+
+// markPrimary records that the server is about to lead, and gives it the rule for acknowledgements.
+func (in *instance) markPrimary(c shard.Copy) error {
+	if err := in.update(func(s *state) { s.Primary, s.Unverified, s.Attached = true, true, c.Epoch }); err != nil {
+		return err
+	}
+	return in.configure(role{epoch: c.Epoch, rule: quorumRule(c)})
+}
+
+func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err error) {
+	if err := errors.Join(in.configure(role{}), in.ensureRunning(ctx)); err != nil {
+		return nil, err
+	}
+	local := session{open: in.awaitSession}
+	defer func() {
+		if err != nil {
+			local.close()
+		}
+	}()
+	conn, err := local.get(ctx)
+	if err != nil {
+		return nil, err
+	}
+	at, err := in.position(ctx)
+	if err != nil {
+		return nil, err
+	}
+	pending, err := pendingRestart(ctx, conn)
+	if err != nil {
+		return nil, err
+	}
+	// A server that has the history file of a timeline that it never reached would name that timeline as the parent of its own.
+	restart := in.server.newestHistory() > at.Epoch || len(pending) > 0 && !in.state.Load().Paused
+	if restart {
+		local.close()
+		if err := in.restartForPromotion(ctx, at.Epoch); err != nil {
+			return nil, err
+		}
+	}
+	if err := errors.Join(in.markPrimary(c), in.server.reserveTimelines(at.Epoch, shard.Epoch(c.History))); err != nil {
+		return nil, err
+	}
+	if err := in.awaitPromotion(ctx, c, &local); err != nil {
+		return nil, fmt.Errorf("promote the server: %w", err)
+	}
+	return local.conn, nil
+}
+
+// restartForPromotion applies pending parameters. Without hot standby, the server also accepts limits below those of its former primary.
+func (in *instance) restartForPromotion(ctx context.Context, timeline shard.Epoch) error {
+	if err := in.stop(ctx, "restart before the promotion"); err != nil {
+		return err
+	}
+	if _, err := in.prepareStart(ctx); err != nil {
+		return err
+	}
+	return in.start(ctx, "--hot_standby=off", fmt.Sprint("--recovery_target_timeline=", timeline))
+}
+
+// awaitPromotion signals the server directly, because pg_ctl and pg_promote look at the result only ten times a second.
+func (in *instance) awaitPromotion(ctx context.Context, c shard.Copy, local *session) error {
+	local.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connect(ctx) }
+	err := poll(ctx, func() (bool, error) {
+		if exists(in.server.path("standby.signal")) { // a server that is starting ignores the request
+			if err := os.WriteFile(in.server.path("promote"), nil, 0o600); err != nil {
+				return false, err
+			}
+			in.server.signal(syscall.SIGUSR1)
+		}
+		conn, err := local.get(ctx)
+		if errors.Is(err, errNotRunning) {
+			return false, err
+		} else if err != nil {
+			return false, nil
+		}
+		var standby bool
+		if err := conn.QueryRow(ctx, "select pg_is_in_recovery()").Scan(&standby); err != nil || !standby {
+			return true, err
+		}
+		return false, unblockReplay(ctx, conn)
+	})
+	if err != nil {
+		return err
+	}
+	var timeline uint64
+	if err := local.conn.QueryRow(ctx, "select "+sqlTimeline).Scan(&timeline); err == nil && timeline != c.History {
+		return fmt.Errorf("it chose timeline %d instead of %d", timeline, c.History)
+	}
+	return errors.Join(err, os.RemoveAll(in.server.path("promote")))
+}
+
+// SQL expressions for the position of a primary.
+const (
+	sqlTimeline = `('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8`
+	sqlFlushed  = `(pg_current_wal_flush_lsn() - '0/0')::int8`
+)
+
+// sender is a connection of a standby to the primary.
+type sender struct {
+	PID               int
+	Name              string
+	Streaming         bool
+	Flushed, Replayed uint64
+}
+
+func querySenders(ctx context.Context, conn *pgx.Conn) ([]sender, error) {
+	return queryAll[sender](ctx, conn, `
+		select pid, application_name, state = 'streaming', coalesce(flush_lsn - '0/0', 0)::int8, coalesce(replay_lsn - '0/0', 0)::int8 from pg_stat_replication`)
+}
+
+// findSender returns the zero sender if no connection has that name.
+func findSender(senders []sender, name string) sender {
+	if i := slices.IndexFunc(senders, func(s sender) bool { return s.Name == name }); i >= 0 {
+		return senders[i]
+	}
+	return sender{}
+}
+
+// barrier commits a record, waits until a majority of c's members has it, and returns its LSN.
+func barrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) (lsn uint64, err error) {
+	if err := conn.QueryRow(ctx, "select (pg_logical_emit_message(true, 'cairn', $1::text) - '0/0')::int8", fmt.Sprint("epoch ", c.Epoch)).Scan(&lsn); err != nil {
+		return 0, err
+	}
+	err = poll(ctx, func() (bool, error) {
+		senders, err := querySenders(ctx, conn)
+		return lsn <= c.Committed(func(m shard.Member) uint64 {
+			if m.Replica == c.Replica {
+				return lsn
+			}
+			return findSender(senders, voterName(m.Replica, c.Epoch)).Flushed
+		}), err
+	})
+	if err != nil {
+		return 0, fmt.Errorf("wait for a majority of the standbys: %w", err)
+	}
+	return lsn, nil
+}
+
+// confirm changes the members.
+func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
+	p.members.Store(&c)
+	conn, err := p.in.setRule(ctx, c, p.rule)
+	if err != nil {
+		return err
+	}
+	defer conn.Close(ctx)
+	if err := ensureSlots(ctx, conn, c); err != nil {
+		return err
+	}
+	lsn, err := barrier(ctx, conn, c)
+	if err != nil || p.rule == quorumRule(c) {
+		return err
+	}
+	// Each WAL sender releases commits by its own copy of the rule. One that has sent the barrier has reloaded.
+	patience := time.Now().Add(confirmPatience)
+	err = poll(ctx, func() (bool, error) {
+		senders, err := querySenders(ctx, conn)
+		behind := slices.DeleteFunc(senders, func(s sender) bool { return s.Flushed >= lsn || !strings.Contains(p.rule, s.Name) || s.Name == "" })
+		for _, s := range behind {
+			if time.Now().After(patience) {
+				_ = syscall.Kill(s.PID, syscall.SIGTERM) // it may have exited
+			}
+		}
+		return len(behind) == 0, err
+	})
+	if err != nil {
+		return err
+	}
+	if _, err := barrier(ctx, conn, c); err != nil { // covers what the old rule has acknowledged meanwhile
+		return err
+	}
+	p.rule = quorumRule(c)
+	p.in.log.Info("members confirmed", "generation", c.Generation, "rule", p.rule)
+	return nil
+}
+
+// setRule returns a session that started after the server had loaded the rule for c.
+func (in *instance) setRule(ctx context.Context, c shard.Copy, previous string) (*pgx.Conn, error) {
+	rule := quorumRule(c)
+	if err := in.markPrimary(c); err != nil {
+		return nil, err
+	}
+	conn, err := in.connectReloaded(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var loaded string
+	if err = conn.QueryRow(ctx, "show synchronous_standby_names").Scan(&loaded); err == nil && loaded != rule {
+		err = fmt.Errorf("the server has not loaded its settings: see %s", in.server.log)
+	}
+	if err == nil && previous == "" && rule != "" { // commits wait only after the checkpointer has reloaded
+		_, err = conn.Exec(ctx, "checkpoint")
+	}
+	if err != nil {
+		return nil, errors.Join(err, conn.Close(ctx))
+	}
+	return conn, nil
+}
+
+// prepareYield shortens the shutdown and the promotion, while the primary still serves.
+func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
+	conn, err := p.in.connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close(ctx)
+	var lsn uint64
+	if _, err := conn.Exec(ctx, "checkpoint"); err != nil {
+		return err
+	}
+	if err := conn.QueryRow(ctx, "select "+sqlFlushed).Scan(&lsn); err != nil {
+		return err
+	}
+	return poll(ctx, func() (bool, error) {
+		senders, err := querySenders(ctx, conn)
+		s := findSender(senders, voterName(to.Replica, p.epoch))
+		if err == nil && !s.Streaming {
+			err = fmt.Errorf("the standby at %s does not stream", to.Endpoint)
+		}
+		return s.Replayed >= lsn, err
+	})
+}
+
+// yield shuts the primary down, and returns when `to` has replayed its last record. The former primary can then follow without a rewind.
+func (p *primary) yield(ctx context.Context, to shard.Member) (at shard.Position, err error) {
+	in := p.in
+	senders, timeline := *p.senders.Load(), in.status().Held.Position.Epoch
+	in.stopTask()
+	defer func() {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), queryTimeout)
+		defer cancel()
+		err = errors.Join(err, in.killPrimary(ctx)) // it may still wait for other standbys
+	}()
+	in.log.Info("handing over", "to", to.Endpoint)
+	in.server.signal(syscall.SIGINT)
+	in.server.signalAll("", syscall.SIGCONT)
+	successor, err := in.connectPeer(ctx, to.Endpoint)
+	if err != nil {
+		return at, err
+	}
+	defer successor.Close(ctx)
+	var control map[string]string
+	for control["Database cluster state"] != "shut down" {
+		in.server.awaitExit(ctx, shutdownPatience)
+		exited := !in.server.running()
+		if control, err = in.server.controlData(ctx); err != nil {
+			return at, fmt.Errorf("the shutdown has not completed: %w", err)
+		} else if exited && control["Database cluster state"] != "shut down" {
+			return at, in.server.exitError()
+		}
+		for _, s := range senders { // a standby or logical consumer that does not read holds up the shutdown
+			if s.Name != voterName(to.Replica, p.epoch) && in.server.owns(s.PID, in.server.realPath()) {
+				_ = syscall.Kill(s.PID, syscall.SIGTERM)
+			}
+		}
+	}
+	at.Epoch = timeline
+	err = poll(ctx, func() (bool, error) {
+		err := successor.QueryRow(ctx, "select (pg_last_wal_replay_lsn() - '0/0')::int8").Scan(&at.Offset)
+		return at.Offset > parseLSN(control["Latest checkpoint location"]), err
+	})
+	return at, err
+}

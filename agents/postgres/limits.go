@@ -1,0 +1,45 @@
+package postgres
+
+import "time"
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// tick is the interval at which the agent looks at a healthy server. The death of a primary is noticed at once.
+	tick = 250 * time.Millisecond
+	// upkeepInterval is the interval of work that is not urgent: settings, slots and restarts.
+	upkeepInterval = time.Second
+	// measureInterval is the interval at which the agent walks a data directory for its size.
+	measureInterval = 10 * time.Second
+	// pollMin is the shortest interval of a wait for a server, which has no notifications. The interval grows to a tenth of the time waited, and at most to tick.
+	pollMin = 2 * time.Millisecond
+	// watchdogInterval is how long a primary without the module may serve after its lease has ended, if its agent runs.
+	watchdogInterval = 20 * time.Millisecond
+	// firstLeaseWait is the time that the node has to send the first lease after Lead has returned.
+	firstLeaseWait = 100 * time.Millisecond
+	// leaseGrace is how long a primary stays fenced without a lease before it is killed. Usually the next leader ends it earlier.
+	leaseGrace = 2 * time.Second
+	// defaultUnresponsiveAfter is longer than the stalls of a busy machine. A needless failover ends all sessions.
+	defaultUnresponsiveAfter = 5 * time.Second
+	// queryTimeout limits connections and queries that take milliseconds on a healthy server.
+	queryTimeout = 3 * time.Second
+	// stuckAfter is how long a standby may fail to stream from a reachable primary before the agent looks for the cause.
+	stuckAfter = 2 * time.Second
+	// restartAfter is how long it may fail without a known cause before it is restarted.
+	restartAfter = 15 * time.Second
+	// startInterval separates the starts of a server that fails at once.
+	startInterval = time.Second
+	// stopTimeout limits a fast shutdown, which writes all dirty buffers. After that the server is killed.
+	stopTimeout = 30 * time.Second
+	// shutdownPatience is how long a hand-over waits for the shutdown before it ends the connections of standbys other than the successor.
+	shutdownPatience = 100 * time.Millisecond
+	// confirmPatience is how long Confirm waits for a standby that the quorum does not need, before it ends that standby's connection.
+	confirmPatience = time.Second
+	// maxRewinds is the number of rewinds without success after which a copy is cloned. The second one helps if the first found nothing to do.
+	maxRewinds = 2
+	// maxLogBytes is the size at which a server's log is rotated. One previous file is kept.
+	maxLogBytes = 32 << 20
+	// slotDiskShare is the part of the file system that slots may fill with WAL: one in this many bytes.
+	slotDiskShare = 4
+	// maxSocketPath is the limit of Linux for the path of a Unix socket.
+	maxSocketPath = 107
+)

@@ -1,0 +1,52 @@
+package postgres
+
+import (
+	"bytes"
+	"context"
+	_ "embed" // for the module's source
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+)
+
+//go:embed module/cairn.c
+var moduleSource []byte
+
+// InstallModule compiles the fencing module for the PostgreSQL whose programs are in binDir, and returns its path: output, or by default the server's library
+// directory. It needs a C compiler and the server's headers. Running servers keep the module that they have loaded.
+func InstallModule(ctx context.Context, binDir, output string) (string, error) {
+	out, err := exec.CommandContext(ctx, filepath.Join(binDir, "pg_config"), "--includedir-server", "--includedir", "--pkglibdir").Output()
+	dirs := strings.Split(strings.TrimSpace(string(out)), "\n")
+	if err != nil || len(dirs) != 3 {
+		return "", fmt.Errorf("pg_config in %s does not name the server's directories: %w", binDir, err)
+	}
+	if output == "" {
+		output = filepath.Join(dirs[2], "cairn.so")
+	}
+	cc := exec.CommandContext(ctx, "cc", "-O2", "-Wall", "-D_GNU_SOURCE", "-fPIC", "-shared", "-I", dirs[0], "-I", dirs[1], "-o", output+".new", "-x", "c", "-")
+	cc.Stdin = bytes.NewReader(moduleSource)
+	if out, err := cc.CombinedOutput(); err != nil {
+		return "", fmt.Errorf("compile %s: %w\n%s\nOn Debian: apt-get install gcc libkrb5-dev postgresql-server-dev-all", output, err, bytes.TrimSpace(out))
+	}
+	return output, os.Rename(output+".new", output)
+}
+
+// modulePath returns the module that servers load, or "" if there is none.
+func (c *Config) modulePath(ctx context.Context) (string, error) {
+	switch c.Module {
+	case "none":
+		return "", nil
+	case "":
+		out, _ := exec.CommandContext(ctx, filepath.Join(c.BinDir, "pg_config"), "--pkglibdir").Output() // InstallModule needs it too
+		if path := filepath.Join(strings.TrimSpace(string(out)), "cairn.so"); len(out) > 0 && exists(path) {
+			return path, nil
+		}
+		return "", nil
+	}
+	if _, err := os.Stat(c.Module); err != nil {
+		return "", fmt.Errorf("module: %w: build it with cairn-postgres install-module", err)
+	}
+	return c.Module, nil
+}

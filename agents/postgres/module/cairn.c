@@ -1,0 +1,227 @@
+/*
+ * cairn: lets a PostgreSQL primary serve clients only while it holds its lease.
+ *
+ * The agent keeps the lease in a mapped file (docs/agents.md). This module checks it at login, around each statement and before each commit, so
+ * a primary that was paused or cut off stops even if its agent cannot act. It also keeps a commit invisible until the standbys have it.
+ */
+#include "postgres.h"
+
+#include <fcntl.h>
+#include <signal.h>
+#include <stdatomic.h>
+#include <sys/mman.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "access/xact.h"
+#include "access/xlog.h"
+#include "executor/executor.h"
+#include "fmgr.h"
+#include "libpq/auth.h"
+#include "miscadmin.h"
+#include "replication/walsender.h"
+#include "storage/pmsignal.h"
+#include "tcop/tcopprot.h"
+#include "tcop/utility.h"
+#include "utils/guc.h"
+
+PG_MODULE_MAGIC;
+
+void _PG_init(void);
+
+/* Words of the lease file. */
+#define DEADLINE 2
+#define EPOCHS 3
+
+/* A lease that is renewed late on a busy machine should delay clients, not fail them. */
+#define LEASE_WAIT_MS 250
+
+static char *lease_file; /* empty: the server is not managed */
+static int shard;
+static bool unverified;
+static char *managed;
+static char *epoch; /* only read by agents */
+
+static const _Atomic uint64_t *words;
+static bool is_client;  /* this process serves a session other than an agent's or a standby's */
+static bool committing; /* cancellation and termination are postponed */
+
+static ClientAuthentication_hook_type next_login;
+static ExecutorRun_hook_type next_run;
+static ProcessUtility_hook_type next_utility;
+
+static bool
+fenced(void)
+{
+	return is_client && lease_file[0] != '\0';
+}
+
+static bool
+map_lease(void)
+{
+	int fd = open(lease_file, O_RDONLY | O_CLOEXEC);
+	void *mem;
+
+	if (fd < 0)
+		return false;
+	mem = mmap(NULL, (EPOCHS + shard + 1) * sizeof(uint64_t), PROT_READ, MAP_SHARED, fd, 0);
+	close(fd);
+	if (mem != MAP_FAILED)
+		words = mem;
+	return words != NULL;
+}
+
+/* A server is promoted at most once, and only after that does its copy get a right to serve. So any epoch in the file is its own. */
+static bool
+has_lease(void)
+{
+	struct timespec t;
+	uint64_t e;
+
+	if (words == NULL && !map_lease())
+		return false;
+	clock_gettime(CLOCK_BOOTTIME, &t);
+	e = words[EPOCHS + shard];
+	return e != 0 && t.tv_sec * 1000000000ull + t.tv_nsec < words[DEADLINE] && words[EPOCHS + shard] == e;
+}
+
+/* check raises an error unless the server may serve this session now. */
+static void
+check(void)
+{
+	if (!fenced())
+		return;
+	for (int ms = 0; RecoveryInProgress() ? unverified : !has_lease(); ms++)
+	{
+		if (ms == LEASE_WAIT_MS)
+			ereport(ERROR, errcode(ERRCODE_CANNOT_CONNECT_NOW),
+					RecoveryInProgress() ? errmsg("this server was the primary, and does not follow the new one yet") : errmsg("this server is not the leader: it has no lease"),
+					errhint("Connect to the current leader. \"cairn shard show\" names it."));
+		CHECK_FOR_INTERRUPTS();
+		pg_usleep(1000);
+	}
+	/* The death of the postmaster ends all waits for standbys, which makes their commits visible. */
+	if (!PostmasterIsAliveInternal())
+		ereport(FATAL, errcode(ERRCODE_ADMIN_SHUTDOWN), errmsg("terminating connection due to unexpected postmaster exit"));
+}
+
+/* Both signals would end the wait for the standbys, and make the commit visible although it may be lost. */
+static void
+postpone_signals(bool on)
+{
+	sigset_t set;
+
+	sigemptyset(&set);
+	sigaddset(&set, SIGINT);
+	sigaddset(&set, SIGTERM);
+	sigprocmask(on ? SIG_BLOCK : SIG_UNBLOCK, &set, NULL);
+	committing = on;
+	if (on)
+		CHECK_FOR_INTERRUPTS(); /* one that has already arrived */
+}
+
+static void
+on_transaction(XactEvent event, void *arg)
+{
+	switch (event)
+	{
+		case XACT_EVENT_PRE_COMMIT:
+		case XACT_EVENT_PRE_PREPARE:
+			check();
+			if (fenced() && (event == XACT_EVENT_PRE_PREPARE || TransactionIdIsValid(GetTopTransactionIdIfAny())))
+				postpone_signals(true);
+			break;
+		case XACT_EVENT_COMMIT:
+		case XACT_EVENT_PREPARE:
+			/* Without synchronous standbys, a commit counts only if the lease outlasted it. It cannot fail any more, so the client gets no answer. */
+			if (committing && GetConfigOption("synchronous_standby_names", false, false)[0] == '\0' && !has_lease())
+			{
+				whereToSendOutput = DestNone;
+				ProcDiePending = InterruptPending = true;
+			}
+			/* FALLTHROUGH */
+		case XACT_EVENT_ABORT:
+			if (committing)
+				postpone_signals(false);
+			break;
+		default:
+			break;
+	}
+}
+
+/* The error precedes the confirmation of the login. Otherwise libpq would not try its next host. */
+static void
+on_login(Port *port, int status)
+{
+	bool local_agent = port->raddr.addr.ss_family == AF_UNIX && port->application_name != NULL && strcmp(port->application_name, "cairn-postgres") == 0;
+
+	if (next_login)
+		next_login(port, status);
+	is_client = !local_agent && strcmp(port->user_name, "cairn") != 0 && (!am_walsender || am_db_walsender);
+	if (status == STATUS_OK)
+		check();
+}
+
+#if PG_VERSION_NUM >= 180000
+#define RUN_PARAMETERS QueryDesc *query, ScanDirection direction, uint64 count
+#define RUN_ARGUMENTS query, direction, count
+#else
+#define RUN_PARAMETERS QueryDesc *query, ScanDirection direction, uint64 count, bool once
+#define RUN_ARGUMENTS query, direction, count, once
+#endif
+
+static void
+on_run(RUN_PARAMETERS)
+{
+	check();
+	(next_run ? next_run : standard_ExecutorRun)(RUN_ARGUMENTS);
+	check();
+}
+
+static void
+check_alter_system(VariableSetStmt *set)
+{
+	if (set->kind == VAR_RESET_ALL || strcasestr(psprintf(",%s,", managed), psprintf(",%s,", set->name)) != NULL)
+		ereport(ERROR, errcode(ERRCODE_CANT_CHANGE_RUNTIME_PARAM),
+				set->kind == VAR_RESET_ALL ? errmsg("some parameters are managed by Cairn") : errmsg("parameter \"%s\" is managed by Cairn", set->name),
+				errhint("Change the agent's configuration file, and run \"cairn-postgres reload\"."));
+}
+
+static void
+on_utility(PlannedStmt *plan, const char *text, bool read_only, ProcessUtilityContext context, ParamListInfo params, QueryEnvironment *env,
+		   DestReceiver *dest, QueryCompletion *completion)
+{
+	Node *statement = plan->utilityStmt;
+
+	if (!IsA(statement, TransactionStmt))
+		check();
+	else if (fenced() && castNode(TransactionStmt, statement)->kind == TRANS_STMT_COMMIT_PREPARED)
+	{
+		check();
+		postpone_signals(true);
+	}
+	if (fenced() && IsA(statement, AlterSystemStmt))
+		check_alter_system(castNode(AlterSystemStmt, statement)->setstmt);
+	(next_utility ? next_utility : standard_ProcessUtility)(plan, text, read_only, context, params, env, dest, completion);
+}
+
+void
+_PG_init(void)
+{
+	if (!process_shared_preload_libraries_in_progress)
+		ereport(ERROR, errmsg("cairn must be loaded by shared_preload_libraries"));
+	DefineCustomStringVariable("cairn.lease_file", "File in which the agent keeps the lease.", NULL, &lease_file, "", PGC_SIGHUP, 0, NULL, NULL, NULL);
+	DefineCustomIntVariable("cairn.shard", "Number of this server's shard.", NULL, &shard, 0, 0, PG_UINT16_MAX, PGC_SIGHUP, 0, NULL, NULL, NULL);
+	DefineCustomStringVariable("cairn.epoch", "Epoch at which this server leads.", NULL, &epoch, "", PGC_SIGHUP, 0, NULL, NULL, NULL);
+	DefineCustomBoolVariable("cairn.unverified", "This standby may have commits that were never acknowledged.", NULL, &unverified, false, PGC_SIGHUP, 0, NULL, NULL, NULL);
+	DefineCustomStringVariable("cairn.managed", "Parameters that the agent manages.", NULL, &managed, "", PGC_SIGHUP, 0, NULL, NULL, NULL);
+	MarkGUCPrefixReserved("cairn");
+
+	next_login = ClientAuthentication_hook;
+	ClientAuthentication_hook = on_login;
+	next_run = ExecutorRun_hook;
+	ExecutorRun_hook = on_run;
+	next_utility = ProcessUtility_hook;
+	ProcessUtility_hook = on_utility;
+	RegisterXactCallback(on_transaction, NULL);
+}

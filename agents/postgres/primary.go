@@ -1,0 +1,197 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// primary is the task of a copy that leads.
+type primary struct {
+	in    *instance
+	epoch shard.Epoch
+	leads func() bool
+	rule  string // that all WAL senders are known to use; guarded by instance.calls
+
+	open    atomic.Bool // a majority has the first record
+	fenced  atomic.Bool // the server has loaded the module
+	members atomic.Pointer[shard.Copy]
+	senders atomic.Pointer[[]sender]
+}
+
+// watchPrimary starts the task. It kills the server if that hangs or stays without a lease.
+func (in *instance) watchPrimary(c shard.Copy) *primary {
+	p := &primary{in: in, epoch: c.Epoch, leads: c.Leads, rule: quorumRule(c)}
+	p.members.Store(&c)
+	p.senders.Store(&[]sender{})
+	in.primary.Store(p)
+	in.observe(func(o *observation) { o.activity, o.Held.Position.Epoch = "leading", shard.Epoch(c.History) })
+	in.reportLostSlots()
+	in.startTask(c, func(task context.Context) error {
+		g, ctx := errgroup.WithContext(task)
+		g.Go(func() error { return p.monitor(ctx) })
+		g.Go(func() error { return p.watchdog(ctx) })
+		err := g.Wait()
+		in.primary.Store(nil)
+		if task.Err() == nil {
+			err = errors.Join(err, in.killPrimary(task))
+		}
+		return err
+	})
+	return p
+}
+
+// serves reports whether clients should use the primary.
+func (p *primary) serves() bool { return p != nil && p.open.Load() && p.leads() }
+
+// watchdog fences a server without the module, by stopping its processes while it has no lease. They continue if the lease returns.
+func (p *primary) watchdog(ctx context.Context) error {
+	if err := poll(ctx, func() (bool, error) { return p.open.Load(), nil }); err != nil {
+		return err
+	}
+	frozen, leased := false, time.Now()
+	for interval := firstLeaseWait; wait(ctx, interval) == nil; {
+		switch {
+		case p.leads():
+			if leased = time.Now(); frozen {
+				frozen = false
+				p.in.server.signalAll("", syscall.SIGCONT)
+			}
+		case time.Since(leased) > leaseGrace:
+			return errors.New("the primary was stopped because it had no lease")
+		case !p.fenced.Load():
+			frozen = true
+			p.in.server.signalAll("", syscall.SIGSTOP)
+		}
+		if interval = watchdogInterval; p.fenced.Load() {
+			interval = tick
+		}
+	}
+	return ctx.Err()
+}
+
+// monitor returns when the server has exited or hangs.
+func (p *primary) monitor(ctx context.Context) error {
+	local := session{open: func(ctx context.Context) (*pgx.Conn, error) { return p.in.connect(ctx) }}
+	defer local.close()
+	var upkept time.Time
+	for answered, limit := time.Now(), p.in.agent.cfg.UnresponsiveAfter; ctx.Err() == nil; {
+		attempt, cancel := context.WithDeadline(ctx, answered.Add(limit))
+		conn, err := local.get(attempt)
+		if err == nil {
+			err = p.sample(attempt, conn)
+		}
+		if err == nil && time.Since(upkept) >= upkeepInterval {
+			upkept = time.Now()
+			p.upkeep(attempt, conn)
+		}
+		cancel()
+		switch {
+		case err == nil:
+			answered = time.Now()
+			idle, cancel := context.WithTimeout(ctx, tick)
+			_, _ = conn.WaitForNotification(idle) // there are none, but the session ends with the postmaster
+			cancel()
+		case !p.in.server.running():
+			return p.in.server.exitError()
+		case time.Since(answered) >= limit:
+			return fmt.Errorf("the primary was stopped because it did not answer for %s: %w", limit, err)
+		default:
+			_ = wait(ctx, pollInterval(answered))
+		}
+	}
+	return ctx.Err()
+}
+
+// sample reads the position of the primary and of its standbys.
+func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
+	senders, err := querySenders(ctx, conn)
+	if err != nil {
+		return err
+	}
+	p.senders.Store(&senders)
+	return p.in.reportFollowers(ctx, conn, *p.members.Load(), senders)
+}
+
+// reportFollowers updates the status of a primary. A standby has caught up if it has what the primary had at the previous call.
+func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard.Copy, senders []sender) error {
+	var at shard.Position
+	if err := conn.QueryRow(ctx, "select "+sqlTimeline+", "+sqlFlushed).Scan(&at.Epoch, &at.Offset); err != nil {
+		return err
+	}
+	before := in.status()
+	var followers []shard.Follower
+	for _, m := range c.Members {
+		f := shard.Follower{Replica: m.Replica}
+		if s := findSender(senders, voterName(m.Replica, c.Epoch)); s.PID != 0 {
+			f.CaughtUp, f.BytesLeft = s.Streaming && s.Flushed >= min(before.Held.Position.Offset, at.Offset), max(0, int64(at.Offset-s.Flushed))
+		} else if findSender(senders, copyName(m.Replica)).PID == 0 {
+			continue
+		} else if err := conn.QueryRow(ctx, `
+			select coalesce(max(coalesce(backup_total - backup_streamed, $2)), 0) from pg_stat_progress_basebackup join pg_stat_activity using (pid)
+			where application_name = $1`, copyName(m.Replica), before.Bytes).Scan(&f.BytesLeft); err != nil {
+			return err
+		}
+		followers = append(followers, f)
+	}
+	in.observe(func(o *observation) { o.Held.Position, o.Followers = at, followers })
+	if !slices.EqualFunc(before.Followers, followers, func(a, b shard.Follower) bool { return a.Replica == b.Replica && a.CaughtUp == b.CaughtUp }) {
+		c.Notify()
+	}
+	return nil
+}
+
+// upkeep repairs settings and slots. Its errors are no reason to replace the primary.
+func (p *primary) upkeep(ctx context.Context, conn *pgx.Conn) {
+	module, err := p.in.inspectSettings(ctx, conn, "at its next hand-over: cairn shard transfer")
+	p.fenced.Store(module)
+	if err == nil && !p.in.state.Load().Paused {
+		err = errors.Join(p.in.reconfigure(), p.renewLostSlots(ctx, conn))
+	}
+	if err != nil && ctx.Err() == nil {
+		p.in.log.Warn("upkeep of the primary failed", "error", err)
+	}
+}
+
+// inspectSettings updates the warnings about the module and about parameters that need a restart, which happens at the given time.
+func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restarts string) (module bool, err error) {
+	var requests uint64
+	if err := conn.QueryRow(ctx, `
+		select exists (select from pg_settings where name = 'cairn.lease_file'),
+		       (select coalesce(sum(xact_commit + xact_rollback), 0)::int8 from pg_stat_database)`).Scan(&module, &requests); err != nil {
+		return false, err
+	}
+	in.observe(func(o *observation) { o.Requests = requests })
+	const holes = "without the module, a former primary can serve stale reads, and a cancelled commit can become visible before a standby has it"
+	switch {
+	case module:
+		in.warn(aboutModule, "")
+	case in.agent.module == "":
+		in.warn(aboutModule, holes+": run cairn-postgres install-module, and restart the agent")
+	default:
+		in.warn(aboutModule, holes+": it is loaded at the next restart")
+	}
+	pending, err := pendingRestart(ctx, conn)
+	if len(pending) == 0 {
+		in.warn(aboutRestart, "")
+	} else {
+		in.warn(aboutRestart, "%s: applied when the server restarts %s", strings.Join(pending, ", "), restarts)
+	}
+	return module, err
+}
+
+// pendingRestart returns the parameters that would change if the server restarted as a primary.
+func pendingRestart(ctx context.Context, conn *pgx.Conn) (names []string, err error) {
+	err = conn.QueryRow(ctx, "select array_agg(name order by name) from pg_settings where pending_restart or source = 'command line' and name like 'max\\_%'").Scan(&names)
+	return names, err
+}

@@ -1,0 +1,48 @@
+package postgres
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// voterName is the application_name with which a whole copy streams. It contains the epoch, so only a copy that has accepted the epoch can acknowledge.
+func voterName(replica uint64, e shard.Epoch) string {
+	return fmt.Sprintf("%s_e%d", slotName(replica), e)
+}
+
+// copyName is the application_name of a copy that is not whole. No rule contains it.
+func copyName(replica uint64) string { return slotName(replica) + "_copy" }
+
+// slotName is the primary's slot for a copy. A slot admits one connection, so no copy is counted twice.
+func slotName(replica uint64) string { return fmt.Sprintf("cairn_r%d", replica) }
+
+// quorumRule returns synchronous_standby_names for the leader c. PostgreSQL has only one list. So during a change of members, the rule asks for so many standbys
+// that any choice of them includes a majority of the old voters and one of the new voters.
+func quorumRule(c shard.Copy) string {
+	var names []string
+	for _, m := range c.Members {
+		if m.Voter && m.Replica != c.Replica {
+			names = append(names, voterName(m.Replica, c.Epoch))
+		}
+	}
+	n := 0
+	for _, old := range []bool{true, false} {
+		voters, standbys := 0, 0
+		for _, m := range c.Members {
+			if m.Voter && (old && !m.Joining || !old && !m.Leaving) {
+				if voters++; m.Replica != c.Replica {
+					standbys++
+				}
+			}
+		}
+		if need := voters/2 + 1 - (voters - standbys); need > 0 {
+			n = max(n, len(names)-standbys+need)
+		}
+	}
+	if c.Async || n == 0 {
+		return ""
+	}
+	return fmt.Sprintf("ANY %d (%s)", n, strings.Join(names, ", "))
+}

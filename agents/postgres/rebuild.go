@@ -1,0 +1,288 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Suffixes of the directories beside the data directory: new data while it is written, and the previous data until the new copy is whole.
+const (
+	newSuffix = ".cairn-new"
+	oldSuffix = ".cairn-old"
+)
+
+// localFiles belong to a node, but clones and rewinds replace them with those of the primary.
+var localFiles = []string{"postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf"}
+
+// initdb creates the shard's first copy.
+func (in *instance) initdb(ctx context.Context) error {
+	next := in.newData()
+	if err := errors.Join(in.checkPort(), os.RemoveAll(next.data)); err != nil {
+		return err
+	}
+	in.log.Info("creating the database", "path", in.server.data)
+	args := []string{"-D", next.data, "--data-checksums", "--encoding=UTF8", "--auth=reject"}
+	if file := in.agent.cfg.SuperuserPasswordFile; file != "" {
+		args = append(args, "--pwfile", file)
+	}
+	if _, err := in.server.run(ctx, "initdb", args...); err != nil {
+		return err
+	}
+	return in.install(ctx, next, whole)
+}
+
+// clone copies the leader's data with pg_basebackup. The copy's present data stays in use until that has succeeded.
+func (s *standby) clone(ctx context.Context, reason string) error {
+	floor, err := s.floor(ctx)
+	if err != nil {
+		return err
+	}
+	if st := s.state.Load(); st.Phase == lost {
+		if err := s.update(func(s *state) { s.Phase, s.Floor = partial, floor }); err != nil {
+			return refusal{err}
+		}
+	}
+	rate := s.agent.copyRate.Load()
+	switch {
+	case s.state.Load().Paused:
+		return errPaused
+	case rate == 0:
+		return errors.New("copying is paused")
+	case !s.server.running():
+		if err := s.checkPort(); err != nil {
+			return err
+		}
+	}
+	s.log.Info("cloning the leader", "reason", reason, "leader", s.copy.Leader.Endpoint)
+	s.observe(func(o *observation) { o.activity = "cloning" })
+	next := s.newData()
+	if err := s.baseBackup(ctx, next, rate); err != nil {
+		return errors.Join(s.blame(ctx, err), os.RemoveAll(next.data))
+	}
+	if err := s.stop(ctx, "replace its data"); err != nil {
+		return err
+	}
+	if err := s.update(func(s *state) { s.Phase, s.Floor = partial, floor }); err != nil {
+		return refusal{err}
+	}
+	if err := s.install(ctx, next, recovering); err != nil {
+		return refusal{err}
+	}
+	s.rewinds, s.stuckSince = 0, time.Time{}
+	return progress("starting the clone")
+}
+
+// floor returns a position that covers everything that the copy has acknowledged. It also stops a whole copy from acknowledging more.
+func (s *standby) floor(ctx context.Context) (shard.Position, error) {
+	switch st := s.state.Load(); st.Phase {
+	case lost:
+		return shard.Position{Epoch: s.source.Timeline, Offset: s.source.Flushed}, nil
+	case whole:
+		if err := errors.Join(s.update(func(s *state) { s.Attached = 0 }), s.disconnect(ctx)); err != nil {
+			return shard.Position{}, err
+		}
+		held, err := s.held(ctx)
+		return held.Position, err
+	default:
+		return st.Floor, nil
+	}
+}
+
+func (s *standby) baseBackup(ctx context.Context, to server, bytesPerSecond int64) error {
+	if err := os.RemoveAll(to.data); err != nil {
+		return err
+	}
+	if _, err := s.server.run(ctx, "pg_basebackup", "--pgdata", to.data, "--dbname", s.toolConninfo(), "--no-password", "--checkpoint=fast", "--no-manifest",
+		"--wal-method=stream", "--slot", slotName(s.copy.Replica), fmt.Sprintf("--max-rate=%dk", min(max(bytesPerSecond>>10, 32), 1<<20))); err != nil {
+		return err
+	}
+	return s.fetchConfig(ctx, to)
+}
+
+func (s *standby) toolConninfo() string {
+	return s.conninfo(s.copy.Leader.Endpoint, copyName(s.copy.Replica), s.agent.passfile()) + " dbname=postgres tcp_user_timeout=10000 keepalives_idle=5"
+}
+
+// blame turns the error of a tool into a refusal, unless the leader has gone.
+func (s *standby) blame(ctx context.Context, err error) error {
+	if s.inspectSource(ctx) != nil {
+		return err
+	}
+	return refusal{err}
+}
+
+// fetchConfig completes the copy of a primary whose configuration is outside its data directory, as on Debian.
+func (s *standby) fetchConfig(ctx context.Context, to server) error {
+	if exists(to.path("postgresql.conf")) {
+		return nil
+	}
+	conn, err := s.leader.get(ctx)
+	if err != nil {
+		return err
+	}
+	files, err := queryAll[struct{ Name, Content string }](ctx, conn, `
+		select 'postgresql.conf', coalesce(string_agg(format(E'%s = ''%s''\n', name, replace(replace(setting, '\', '\\'), '''', '''''')), '' order by seqno), '')
+		from pg_file_settings where sourcefile not like '%/postgresql.auto.conf' and name not in ('data_directory', 'hba_file', 'ident_file', 'external_pid_file')
+		union all select 'pg_hba.conf', pg_read_file(current_setting('hba_file'))
+		union all select 'pg_ident.conf', coalesce(pg_read_file(current_setting('ident_file'), 0, 1 << 24, true), '')`)
+	for _, f := range files {
+		if _, err := writeFile(to.path(f.Name), f.Content); err != nil {
+			return err
+		}
+	}
+	return err
+}
+
+func (in *instance) newData() server {
+	return server{bin: in.server.bin, data: in.server.data + newSuffix}
+}
+
+// install replaces the data directory of a stopped server.
+func (in *instance) install(ctx context.Context, next server, p phase) error {
+	control, err := next.controlData(ctx)
+	if err != nil {
+		return err
+	}
+	id, err := strconv.ParseUint(control[systemID], 10, 64)
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(writeFiles(next, readFiles(in.server)), next.markStandby()); err != nil {
+		return err
+	}
+	old := in.server.data + oldSuffix
+	if previous := in.state.Load().SystemID; previous != 0 && previous != id {
+		old = fmt.Sprintf("%s.cairn-%d", in.server.data, previous)
+		in.observe(func(o *observation) { o.SetAside = "a database that the leader does not have is in " + old })
+	}
+	if err := os.RemoveAll(old); err != nil {
+		return err
+	}
+	if err := os.Rename(in.server.data, old); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if err := errors.Join(os.Rename(next.data, in.server.data), syncDir(filepath.Dir(in.server.data))); err != nil {
+		return err
+	}
+	in.forgetWritten()
+	return in.update(func(s *state) { s.Phase, s.SystemID, s.Attached = p, id, 0 })
+}
+
+func (in *instance) removeOldData() error { return os.RemoveAll(in.server.data + oldSuffix) }
+
+// forgetWritten is called after the agent has replaced postgresql.auto.conf.
+func (in *instance) forgetWritten() {
+	in.files.Lock()
+	defer in.files.Unlock()
+	in.written = nil
+}
+
+func readFiles(s server) map[string]string {
+	files := map[string]string{}
+	for _, name := range localFiles {
+		if data, err := os.ReadFile(s.path(name)); err == nil {
+			files[name] = string(data)
+		}
+	}
+	return files
+}
+
+func writeFiles(s server, files map[string]string) error {
+	for name, content := range files {
+		if _, err := writeFile(s.path(name), content); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// rewind discards the WAL that the leader lacks, and its effects. at is the copy's position. If pg_rewind fails, the copy stays partial and is cloned.
+func (s *standby) rewind(ctx context.Context, at shard.Position) error {
+	switch {
+	case at.Epoch > s.source.Timeline:
+		return fmt.Errorf("the copy is on timeline %d, and the leader on the earlier timeline %d", at.Epoch, s.source.Timeline)
+	case s.state.Load().Paused:
+		return errPaused
+	case s.rewinds >= maxRewinds:
+		return s.clone(ctx, "rewinds have not helped")
+	}
+	s.log.Info("rewinding", "timeline", at.Epoch, "lsn", formatLSN(at.Offset), "leader_timeline", s.source.Timeline)
+	s.observe(func(o *observation) { o.activity = "rewinding" })
+	if err := checkpointAfterPromotion(ctx, s.leader.conn); err != nil {
+		return err
+	}
+	if err := s.stop(ctx, "rewind"); err != nil {
+		return err
+	}
+	if err := s.setAside(at); err != nil {
+		return refusal{err}
+	}
+	err := s.update(func(s *state) {
+		if s.Phase == whole {
+			s.Floor = at
+		}
+		s.Phase = partial
+	})
+	if err != nil {
+		return refusal{err}
+	}
+	s.rewinds, s.stuckSince = s.rewinds+1, time.Time{}
+	files := readFiles(s.server)
+	_, err = s.server.run(ctx, "pg_rewind", "--target-pgdata", s.server.data, "--source-server", s.toolConninfo(), "--no-ensure-shutdown")
+	s.forgetWritten()
+	if err := errors.Join(err, writeFiles(s.server, files), s.fetchConfig(ctx, s.server), s.server.markStandby()); err != nil {
+		s.warn(aboutProblem, "the rewind failed, so the copy is cloned: %v", err)
+		return progress("cloning")
+	}
+	return errors.Join(progress("starting after the rewind"), s.update(func(s *state) { s.Phase = recovering }))
+}
+
+// checkpointAfterPromotion makes the primary's control file name its timeline. Before that, pg_rewind would find nothing to do.
+func checkpointAfterPromotion(ctx context.Context, conn *pgx.Conn) error {
+	var current bool
+	if err := conn.QueryRow(ctx, "select timeline_id = "+sqlTimeline+" from pg_control_checkpoint()").Scan(&current); err != nil || current {
+		return err
+	}
+	_, err := conn.Exec(ctx, "checkpoint")
+	return err
+}
+
+// setAside saves the WAL that a rewind discards, if it may contain acknowledged commits.
+func (s *standby) setAside(at shard.Position) error {
+	if !s.copy.Async {
+		return nil
+	}
+	from := fork(s.source.History, s.source.Timeline, at.Epoch)
+	dir := filepath.Join(s.dir, "set-aside", fmt.Sprintf("%d-%X", at.Epoch, at.Offset))
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	for _, path := range s.server.walFiles(fmt.Sprintf("%08X", uint64(at.Epoch)) + strings.Repeat("?", 16)) {
+		var high, segment uint64
+		info, err := os.Stat(path)
+		if _, scanErr := fmt.Sscanf(filepath.Base(path)[8:], "%8X%8X", &high, &segment); err != nil || scanErr != nil {
+			return errors.Join(err, scanErr)
+		}
+		if start := high<<32 + segment*uint64(info.Size()); start < at.Offset && from < start+uint64(info.Size()) {
+			if err := copyFile(path, filepath.Join(dir, filepath.Base(path))); err != nil {
+				return err
+			}
+		}
+	}
+	s.observe(func(o *observation) {
+		o.SetAside = fmt.Sprintf("the WAL of timeline %d from %s to %s is in %s; read it with pg_waldump", at.Epoch, formatLSN(from), formatLSN(at.Offset), dir)
+	})
+	s.copy.Notify()
+	return nil
+}

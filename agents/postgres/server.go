@@ -1,0 +1,244 @@
+package postgres
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+)
+
+// server is the set of PostgreSQL processes on one data directory. It has no state, because the processes outlive the agent, and an operator may start them too.
+type server struct {
+	bin  string // directory of the programs
+	data string
+	log  string // file for the output of the processes
+}
+
+var errNotRunning = errors.New("the server is not running")
+
+// pidFile is the content of postmaster.pid.
+type pidFile struct {
+	pid, port int
+	socketDir string
+}
+
+func (s server) path(name ...string) string { return filepath.Join(s.data, filepath.Join(name...)) }
+
+func (s server) readPIDFile() (p pidFile) {
+	data, _ := os.ReadFile(s.path("postmaster.pid")) // missing, or incomplete while the server starts
+	lines := append(strings.Split(string(data), "\n"), make([]string, 4)...)
+	p.pid, _ = strconv.Atoi(lines[0])
+	p.port, _ = strconv.Atoi(lines[3])
+	p.socketDir = lines[4]
+	return p
+}
+
+// running reports whether the postmaster is alive.
+func (s server) running() bool { return s.owns(s.readPIDFile().pid, s.realPath()) }
+
+// processes also finds the children of a postmaster that was killed, which may continue to commit.
+func (s server) processes() (pids []int) {
+	entries, _ := os.ReadDir("/proc") // always readable on Linux
+	dir := s.realPath()
+	for _, e := range entries {
+		if pid, err := strconv.Atoi(e.Name()); err == nil && s.owns(pid, dir) {
+			pids = append(pids, pid)
+		}
+	}
+	return pids
+}
+
+// owns reports whether a process is part of the server. All of them work in the data directory.
+func (s server) owns(pid int, dir string) bool {
+	link := func(name string) string {
+		target, _ := os.Readlink(fmt.Sprintf("/proc/%d/%s", pid, name)) // fails for other users' processes, and for zombies
+		return strings.TrimSuffix(target, " (deleted)")
+	}
+	return link("cwd") == dir && filepath.Base(link("exe")) == "postgres"
+}
+
+// realPath resolves symbolic links, also if the data directory was deleted.
+func (s server) realPath() string {
+	if dir, err := filepath.EvalSymlinks(s.data); err == nil {
+		return dir
+	}
+	parent, _ := filepath.EvalSymlinks(filepath.Dir(s.data))
+	return filepath.Join(parent, filepath.Base(s.data))
+}
+
+// signal signals the postmaster, if it runs.
+func (s server) signal(sig syscall.Signal) {
+	if pid := s.readPIDFile().pid; s.owns(pid, s.realPath()) {
+		_ = syscall.Kill(pid, sig) // it may have just exited
+	}
+}
+
+// signalAll signals the processes whose title contains a word, and returns their number.
+func (s server) signalAll(word string, sig syscall.Signal) (n int) {
+	for _, pid := range s.processes() {
+		if title, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)); bytes.Contains(title, []byte(word)) && syscall.Kill(pid, sig) == nil {
+			n++
+		}
+	}
+	return n
+}
+
+// kill ends all processes without waiting for any session or standby.
+func (s server) kill(ctx context.Context) error {
+	p := s.readPIDFile()
+	s.signal(syscall.SIGKILL)
+	if err := poll(ctx, func() (bool, error) { return s.signalAll("", syscall.SIGKILL) == 0, nil }); err != nil {
+		return fmt.Errorf("kill the server: %w", err)
+	}
+	// The next server would take a zombie, or another process with the same pid, for its predecessor.
+	lock := filepath.Join(p.socketDir, fmt.Sprintf(".s.PGSQL.%d.lock", p.port))
+	if content, _ := os.ReadFile(lock); bytes.HasPrefix(content, fmt.Appendf(nil, "%d\n%s\n", p.pid, s.data)) {
+		_ = os.Remove(lock) // otherwise the next start reports it
+	}
+	return os.RemoveAll(s.path("postmaster.pid"))
+}
+
+// stop shuts the server down, and kills it if that takes too long.
+func (s server) stop(ctx context.Context) error {
+	s.signal(syscall.SIGINT)
+	s.signalAll("", syscall.SIGCONT)
+	if s.awaitExit(ctx, stopTimeout); ctx.Err() != nil {
+		return ctx.Err()
+	}
+	return s.kill(ctx)
+}
+
+// awaitExit returns when the postmaster has exited, or after the timeout.
+func (s server) awaitExit(ctx context.Context, timeout time.Duration) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	_ = poll(ctx, func() (bool, error) { return !s.running(), nil })
+}
+
+// start starts the postmaster in its own session, and returns when it has locked the data directory.
+func (s server) start(ctx context.Context, options []string) error {
+	log, err := os.OpenFile(s.log, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
+	if err != nil {
+		return err
+	}
+	defer log.Close()
+	cmd := exec.Command(filepath.Join(s.bin, "postgres"), append([]string{"-D", s.data}, options...)...)
+	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = s.data, environment(), log, log, &syscall.SysProcAttr{Setsid: true}
+	if err := cmd.Start(); err != nil {
+		return err
+	}
+	ctx, exited := context.WithCancelCause(context.WithoutCancel(ctx)) // a half-started server would escape the next call
+	defer exited(nil)
+	go func() { exited(cmd.Wait()) }()
+	if poll(ctx, func() (bool, error) { return s.readPIDFile().pid == cmd.Process.Pid, nil }) != nil {
+		return s.exitError()
+	}
+	return nil
+}
+
+var fatalLine = regexp.MustCompile(`(?m)\b(?:FATAL|PANIC): +(.*)$|\bLOG: +(.* was terminated by signal .*|could not bind .*|database system is ready.*)$`)
+
+// exitError describes why the server is not running, according to the end of its log.
+func (s server) exitError() error {
+	f, err := os.Open(s.log)
+	if err != nil {
+		return errNotRunning
+	}
+	defer f.Close()
+	_, _ = f.Seek(-2048, io.SeekEnd) // a shorter log is read from its start
+	tail, _ := io.ReadAll(f)
+	reason := ""
+	for _, m := range fatalLine.FindAllSubmatch(tail, -1) {
+		switch line := string(m[1]) + string(m[2]); {
+		case strings.HasPrefix(line, "database system is ready"):
+			reason = ""
+		case !strings.HasPrefix(line, "terminating ") && !strings.HasPrefix(line, "the database system is"): // consequences
+			reason = "; its last error: " + line
+		}
+	}
+	return fmt.Errorf("%w%s (see %s)", errNotRunning, reason, s.log)
+}
+
+// rotateLog copies and truncates the log, because the processes keep it open.
+func (s server) rotateLog() error {
+	if info, err := os.Stat(s.log); err != nil || info.Size() < maxLogBytes {
+		return nil
+	}
+	return errors.Join(copyFile(s.log, s.log+".1"), os.Truncate(s.log, 0))
+}
+
+// run runs one of PostgreSQL's programs, and returns its output. The program ends with ctx, and with the agent.
+func (s server) run(ctx context.Context, program string, args ...string) (string, error) {
+	cmd := exec.CommandContext(ctx, filepath.Join(s.bin, program), args...)
+	var stderr bytes.Buffer
+	cmd.Dir, cmd.Env, cmd.Stderr, cmd.SysProcAttr = "/", environment(), &stderr, &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	cmd.WaitDelay = queryTimeout
+	out, err := cmd.Output()
+	if err != nil {
+		return "", fmt.Errorf("%s: %w: %s", program, err, strings.Join(strings.Fields(stderr.String()), " "))
+	}
+	return string(out), nil
+}
+
+// controlData returns the fields of pg_control, by the names that pg_controldata prints.
+func (s server) controlData(ctx context.Context) (map[string]string, error) {
+	out, err := s.run(ctx, "pg_controldata", "-D", s.data)
+	fields := map[string]string{}
+	for line := range strings.Lines(out) {
+		name, value, _ := strings.Cut(line, ":")
+		fields[name] = strings.TrimSpace(value)
+	}
+	return fields, err
+}
+
+// environment returns the agent's environment with messages in English, and without variables that would redirect libpq.
+func environment() (env []string) {
+	for _, v := range os.Environ() {
+		if !strings.HasPrefix(v, "PG") && !strings.HasPrefix(v, "LC_") && !strings.HasPrefix(v, "LANG") {
+			env = append(env, v)
+		}
+	}
+	return append(env, "LANG=C.UTF-8")
+}
+
+// poll calls f until it returns true or an error, or until ctx ends.
+func poll(ctx context.Context, f func() (bool, error)) error {
+	for start := time.Now(); ; {
+		if done, err := f(); done || err != nil {
+			return err
+		}
+		if err := wait(ctx, pollInterval(start)); err != nil {
+			return err
+		}
+	}
+}
+
+func pollInterval(start time.Time) time.Duration {
+	return min(max(time.Since(start)/10, pollMin), tick)
+}
+
+func wait(ctx context.Context, d time.Duration) error {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+	return ctx.Err()
+}
+
+func copyFile(from, to string) error {
+	data, err := os.ReadFile(from)
+	if err == nil {
+		_, err = writeFile(to, string(data))
+	}
+	return err
+}

@@ -1,0 +1,270 @@
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Settings
+//
+// The agent writes its parameters to postgresql.auto.conf. The server reads that file last, wherever its other files are, and however it was started. So the same
+// code manages a server that it has created, adopted, or that an operator has restarted. Other entries of the file are kept.
+
+// role is the part of a server's settings that depends on its place in the shard.
+type role struct {
+	epoch shard.Epoch // only on a primary
+	rule  string      // synchronous_standby_names of a primary
+
+	primary    string // endpoint that a standby streams from; empty: it is fenced
+	name, slot string // of that connection
+}
+
+// noStandby is the rule of a standby. No connection has this name, so nothing is acknowledged before the agent has set the rule of the promoted server.
+const noStandby = "cairn_fenced"
+
+// fixedParameters are needed for safety or for a fast failover.
+var fixedParameters = map[string]string{
+	"full_page_writes":            "on",
+	"hot_standby":                 "on",
+	"recovery_min_apply_delay":    "0",
+	"recovery_target_timeline":    "latest",
+	"restart_after_crash":         "off", // a restart ends the epoch
+	"restore_command":             "",    // a fenced standby must not read the archive of its former primary
+	"wal_log_hints":               "on",  // for pg_rewind
+	"wal_retrieve_retry_interval": "200ms",
+}
+
+// roleParameters are the other parameters that Settings cannot contain.
+var roleParameters = []string{"config_file", "data_directory", "hba_file", "port", "primary_conninfo", "primary_slot_name", "synchronous_standby_names"}
+
+var (
+	parameterName = regexp.MustCompile(`^[a-zA-Z_]\w*(\.\w+)*$`)
+	parameterLine = regexp.MustCompile(`^\s*([\w.]+)\s*=\s*(.*?)\s*$`)
+	hbaBlock      = regexp.MustCompile(`(?s)# BEGIN cairn-postgres.*?# END cairn-postgres\n`)
+)
+
+func (s *Settings) validate() error {
+	var errs []error
+	for _, name := range slices.Sorted(maps.Keys(s.Parameters)) {
+		lower := strings.ToLower(name)
+		if _, fixed := fixedParameters[lower]; fixed || slices.Contains(roleParameters, lower) || strings.HasPrefix(lower, "cairn.") {
+			errs = append(errs, fmt.Errorf("parameters: %s is set by the agent: remove it", name))
+		} else if !parameterName.MatchString(name) || strings.HasPrefix(lower, "include") || strings.ContainsAny(s.Parameters[name], "\r\n\x00") {
+			errs = append(errs, fmt.Errorf("parameters: %q is not a name with a value on one line", name))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// Apply makes all servers of this node use new settings, and returns a hash of the values that each running server reports afterwards. If PostgreSQL rejects
+// the settings, nothing changes. For parameters that need it, standbys restart later, one at a time, and a primary at its next hand-over.
+func (a *Agent) Apply(ctx context.Context, s Settings) (hashes map[shard.ID]string, err error) {
+	if err := a.checkSettings(ctx, &s); err != nil {
+		return nil, err
+	}
+	a.applying.Lock()
+	defer a.applying.Unlock()
+	previous := a.settings.Swap(&s)
+	hashes = map[shard.ID]string{}
+	for _, in := range a.all() {
+		if st := in.state.Load(); !st.hasData() || st.Paused || st.Released || !in.server.running() {
+			continue
+		}
+		if hashes[in.id], err = in.applySettings(ctx); err != nil {
+			a.settings.Store(previous) // the other copies return to them at their next upkeep
+			return nil, errors.Join(fmt.Errorf("shard %d: %w", in.id, err), in.reconfigure())
+		}
+	}
+	return hashes, nil
+}
+
+// checkSettings lets PostgreSQL parse the parameters.
+func (a *Agent) checkSettings(ctx context.Context, s *Settings) error {
+	if err := s.validate(); err != nil {
+		return err
+	}
+	dir, err := os.MkdirTemp("", "cairn-postgres")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	if err := os.WriteFile(filepath.Join(dir, "postgresql.conf"), []byte(formatParameters(s.Parameters)), 0o600); err != nil {
+		return err
+	}
+	if _, err := (server{bin: a.cfg.BinDir}).run(ctx, "postgres", "-C", "port", "-D", dir); err != nil {
+		return fmt.Errorf("parameters: %w", err)
+	}
+	return nil
+}
+
+func (in *instance) applySettings(ctx context.Context) (hash string, err error) {
+	if err := in.reconfigure(); err != nil {
+		return "", err
+	}
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	conn, err := in.connectReloaded(ctx)
+	if err != nil {
+		return "", err
+	}
+	defer conn.Close(ctx)
+	var problem, values string
+	err = conn.QueryRow(ctx, `
+		select coalesce((select min(error) from pg_hba_file_rules), ''),
+		       coalesce((select string_agg(n || '=' || coalesce(current_setting(n, true), ''), E'\n' order by n) from unnest($1::text[]) n), '') ||
+		       (select array_agg((type, database, user_name, address, netmask, auth_method) order by line_number) from pg_hba_file_rules)::text`,
+		slices.Collect(maps.Keys(in.agent.settings.Load().Parameters))).Scan(&problem, &values)
+	if err == nil && problem != "" {
+		err = fmt.Errorf("pg_hba: %s", problem)
+	}
+	return fmt.Sprintf("%x", sha256.Sum256([]byte(values))), err
+}
+
+// configure sets the server's role, and reloads the server if its files have changed.
+func (in *instance) configure(r role) error {
+	in.files.Lock()
+	in.role = &r
+	in.files.Unlock()
+	return in.reconfigure()
+}
+
+// reconfigure writes the files for the present role, settings and state. It reverts changes of others to managed parameters.
+func (in *instance) reconfigure() error {
+	in.files.Lock()
+	defer in.files.Unlock()
+	if in.role == nil {
+		return nil
+	}
+	st := in.state.Load()
+	if err := in.writePassfile(in.role.primary); err != nil {
+		return err
+	}
+	hbaChanged, err := in.writeHBA(st.HBAFile)
+	if err != nil {
+		return err
+	}
+	changed, err := in.writeParameters(in.parameters(*in.role, st))
+	if changed || hbaChanged {
+		in.server.signal(syscall.SIGHUP)
+	}
+	return err
+}
+
+// parameters returns all parameters that the agent manages.
+func (in *instance) parameters(r role, st *state) map[string]string {
+	a := in.agent
+	p := map[string]string{ // defaults
+		"hot_standby_feedback":   "on", // keeps the catalog rows that copies of logical slots need
+		"max_slot_wal_keep_size": fmt.Sprintf("%dMB", a.diskBytes/slotDiskShare>>20),
+		"wal_keep_size":          fmt.Sprintf("%dMB", min(1024, a.diskBytes/slotDiskShare/2>>20)), // a standby has no slots for the others until it is promoted
+		"wal_receiver_timeout":   "10s",
+		"wal_sender_timeout":     "10s",
+	}
+	if st.Adopted == 0 {
+		p["listen_addresses"], p["unix_socket_directories"] = in.host, a.cfg.Directory
+	}
+	for name, value := range a.settings.Load().Parameters {
+		p[strings.ToLower(name)] = value
+	}
+	maps.Copy(p, fixedParameters)
+	p["port"], p["primary_conninfo"], p["primary_slot_name"], p["synchronous_standby_names"] = fmt.Sprint(in.port), "", r.slot, noStandby
+	if r.primary != "" {
+		p["primary_conninfo"] = in.conninfo(r.primary, r.name, in.passfile())
+	}
+	if p["cairn.epoch"] = ""; r.epoch != 0 {
+		p["cairn.epoch"], p["synchronous_standby_names"] = fmt.Sprint(r.epoch), r.rule
+	}
+	if st.Released {
+		delete(p, "cairn.epoch")
+		return p
+	}
+	if a.module != "" {
+		p["shared_preload_libraries"] = strings.TrimSuffix(`"`+a.module+`",`+p["shared_preload_libraries"], ",")
+	}
+	p["cairn.lease_file"], p["cairn.shard"], p["cairn.unverified"] = a.cfg.Socket()+".lease", fmt.Sprint(in.id), fmt.Sprint(st.Unverified)
+	p["cairn.managed"] = ""
+	p["cairn.managed"] = strings.Join(slices.Sorted(maps.Keys(p)), ",")
+	return p
+}
+
+// writeParameters updates postgresql.auto.conf. in.files is held.
+func (in *instance) writeParameters(p map[string]string) (changed bool, err error) {
+	path := in.server.path("postgresql.auto.conf")
+	old, err := os.ReadFile(path)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return false, err
+	}
+	next, found := mergeParameters(string(old), p)
+	var tampered []string
+	for name, value := range in.written {
+		if found[name] != quote(value) {
+			tampered = append(tampered, name)
+		}
+	}
+	if changed, err = writeFile(path, next); err != nil {
+		return false, err
+	}
+	if in.written = p; len(tampered) > 0 {
+		slices.Sort(tampered)
+		in.warn(aboutDrift, "reverted ALTER SYSTEM for %s: change the agent's configuration file instead", strings.Join(tampered, ", "))
+	}
+	return changed, nil
+}
+
+// mergeParameters returns postgresql.auto.conf with the parameters p, and without those that the agent managed before. It also returns the values that it found.
+func mergeParameters(file string, p map[string]string) (next string, found map[string]string) {
+	found = map[string]string{}
+	for line := range strings.Lines(file) {
+		if m := parameterLine.FindStringSubmatch(line); m != nil {
+			found[strings.ToLower(m[1])] = m[2]
+		}
+	}
+	previous := strings.Split(strings.Trim(found["cairn.managed"], "'"), ",")
+	next = "# Written by cairn-postgres and by ALTER SYSTEM. The agent owns the parameters in cairn.managed.\n"
+	for _, name := range slices.Sorted(maps.Keys(found)) {
+		if _, ours := p[name]; !ours && !slices.Contains(previous, name) {
+			next += name + " = " + found[name] + "\n"
+		}
+	}
+	return next + formatParameters(p), found
+}
+
+func formatParameters(p map[string]string) (s string) {
+	for _, name := range slices.Sorted(maps.Keys(p)) {
+		s += name + " = " + quote(p[name]) + "\n"
+	}
+	return s
+}
+
+// quote quotes a value as ALTER SYSTEM does.
+func quote(value string) string {
+	return "'" + strings.NewReplacer(`'`, `''`, `\`, `\\`).Replace(value) + "'"
+}
+
+// writeHBA puts the agent's rules and those of Settings at the top of pg_hba.conf. The default path is in the data directory.
+func (in *instance) writeHBA(path string) (changed bool, err error) {
+	path = cmp.Or(path, in.server.path("pg_hba.conf"))
+	old, err := os.ReadFile(path)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return false, err
+	}
+	rules := slices.Concat([]string{
+		"# BEGIN cairn-postgres: change these rules in its configuration file",
+		fmt.Sprintf("local all,replication %q peer", in.agent.superuser),
+		fmt.Sprintf("host all,replication %s all scram-sha-256", agentRole), // fencing relies on the password: see writePassfile
+	}, in.agent.settings.Load().HBA, []string{"# END cairn-postgres\n"})
+	return writeFile(path, strings.Join(rules, "\n")+hbaBlock.ReplaceAllString(string(old), ""))
+}

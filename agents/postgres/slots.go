@@ -1,0 +1,160 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Slots
+//
+// The primary has a physical slot for each other member. Logical slots belong to users. A consumer that finds its slot gone after a failover creates a new one,
+// and silently skips the changes in between. So each standby keeps a copy of every logical slot, and advances it with the original.
+
+const slotPattern = `^cairn_r\d+$`
+
+// ensureSlots gives the primary exactly the physical slots for c's members.
+func ensureSlots(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
+	names := []string{}
+	for _, m := range c.Members {
+		if m.Replica != c.Replica {
+			names = append(names, slotName(m.Replica))
+		}
+	}
+	if err := dropSlots(ctx, conn, "slot_name <> all($2)", names); err != nil {
+		return err
+	}
+	_, err := conn.Exec(ctx, `
+		select pg_create_physical_replication_slot(name, true) from unnest($1::text[]) name where name not in (select slot_name from pg_replication_slots)`, names)
+	return err
+}
+
+// dropSlots drops the agent's physical slots that meet a condition, and ends their connections.
+func dropSlots(ctx context.Context, conn *pgx.Conn, condition string, args ...any) error {
+	return poll(ctx, func() (bool, error) {
+		tag, err := conn.Exec(ctx, `
+			select case when active then pg_terminate_backend(active_pid) else pg_drop_replication_slot(slot_name) is null end
+			from pg_replication_slots where slot_name ~ $1 and `+condition, append([]any{slotPattern}, args...)...)
+		return tag.RowsAffected() == 0, err
+	})
+}
+
+// renewLostSlots replaces the slots that have exceeded max_slot_wal_keep_size. Their standbys are cloned when they return.
+func (p *primary) renewLostSlots(ctx context.Context, conn *pgx.Conn) error {
+	var lost []string
+	if err := conn.QueryRow(ctx, "select array_agg(slot_name::text order by slot_name) from pg_replication_slots where wal_status = 'lost'").Scan(&lost); err != nil || len(lost) == 0 {
+		return err
+	}
+	p.in.warn(aboutSlots, "the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: a standby is cloned again, other consumers must resynchronize",
+		strings.Join(lost, ", "))
+	if !p.in.calls.TryAcquire(1) { // Confirm changes the slots too
+		return nil
+	}
+	defer p.in.calls.Release(1)
+	return errors.Join(dropSlots(ctx, conn, "wal_status = 'lost'"), ensureSlots(ctx, conn, *p.members.Load()))
+}
+
+// logicalSlot is a logical slot that has a consistent point.
+type logicalSlot struct {
+	Name, Plugin, Database string
+	Confirmed              uint64
+	Segment                string // name of the first WAL file that it needs, without the timeline; only on a primary
+}
+
+func queryLogicalSlots(ctx context.Context, conn *pgx.Conn) ([]logicalSlot, error) {
+	return queryAll[logicalSlot](ctx, conn, `
+		select slot_name, plugin, database, (confirmed_flush_lsn - '0/0')::int8,
+		       case when pg_is_in_recovery() then '' else substr(pg_walfile_name(restart_lsn + 1), 9) end
+		from pg_replication_slots where not temporary and confirmed_flush_lsn is not null and (pg_is_in_recovery() or wal_status <> 'lost')`)
+}
+
+// syncSlots makes the standby's slots follow the primary's. It returns the files of the slots that it lacks, by name: a server loads them only when it starts.
+func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files map[string][]byte, err error) {
+	if err := dropSlots(ctx, local, "true"); err != nil { // left from its time as the primary
+		return nil, err
+	}
+	originals, err := queryLogicalSlots(ctx, leader)
+	if err != nil {
+		return nil, err
+	}
+	copies, err := queryLogicalSlots(ctx, local)
+	if err != nil {
+		return nil, err
+	}
+	for _, c := range copies {
+		i := slices.IndexFunc(originals, func(o logicalSlot) bool { return o.Name == c.Name && o.Plugin == c.Plugin && o.Database == c.Database })
+		if i < 0 {
+			_, err = local.Exec(ctx, "select pg_drop_replication_slot($1)", c.Name)
+		} else {
+			err = s.advanceSlot(ctx, c, originals[i].Confirmed)
+			originals = slices.Delete(originals, i, i+1)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+	files, s.missingSlots = map[string][]byte{}, nil
+	for _, o := range originals {
+		s.missingSlots = append(s.missingSlots, o.Name)
+		if len(s.server.walFiles("????????"+o.Segment)) == 0 { // the consumer has to catch up first
+			continue
+		}
+		var file []byte
+		if err := leader.QueryRow(ctx, "select pg_read_binary_file('pg_replslot/' || $1 || '/state')", o.Name).Scan(&file); err != nil {
+			return nil, err
+		}
+		files[o.Name] = file
+	}
+	if len(s.missingSlots) == 0 {
+		s.warn(aboutSlots, "")
+	} else {
+		s.warn(aboutSlots, "logical slot %s is not on this standby yet, and would not survive a failover to it", strings.Join(s.missingSlots, ", "))
+	}
+	return files, nil
+}
+
+func (s *standby) advanceSlot(ctx context.Context, slot logicalSlot, to uint64) error {
+	if slot.Confirmed >= to {
+		return nil
+	}
+	conn, err := s.connect(ctx, "dbname="+quoteOption(slot.Database))
+	if err != nil {
+		return err
+	}
+	defer conn.Close(ctx)
+	_, err = conn.Exec(ctx, "select pg_replication_slot_advance($1, $2::pg_lsn)", slot.Name, formatLSN(to))
+	return err
+}
+
+// installSlots writes slots into a stopped server. It deletes a directory with the suffix .tmp when it starts.
+func (s *standby) installSlots(files map[string][]byte) error {
+	for name, content := range files {
+		dir := s.server.path("pg_replslot", name)
+		if err := os.MkdirAll(dir+".tmp", 0o700); err != nil {
+			return err
+		}
+		if _, err := writeFile(dir+".tmp/state", string(content)); err != nil {
+			return err
+		}
+		if err := errors.Join(os.Rename(dir+".tmp", dir), syncDir(s.server.path("pg_replslot"))); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// reportLostSlots warns about the logical slots that a new primary lacks.
+func (in *instance) reportLostSlots() {
+	if len(in.missingSlots) == 0 {
+		in.warn(aboutSlots, "")
+		return
+	}
+	in.warn(aboutSlots, "logical slot %s was lost in the failover: a new slot would skip changes, so resynchronize its consumer", strings.Join(in.missingSlots, ", "))
+	in.missingSlots = nil
+}

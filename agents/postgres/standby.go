@@ -1,0 +1,356 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// standby is the task of a copy that follows. Each step compares the copy with the leader, and removes one difference.
+type standby struct {
+	*instance
+	copy          shard.Copy
+	local, leader session
+
+	source     source    // as of the last step that did not find the copy streaming
+	stuckSince time.Time // since when the leader is ready, and the attached copy does not stream
+	upkept     time.Time
+	restarting bool // it holds the leader's restart lock
+}
+
+// source is the leader's server, once it is ready for this copy.
+type source struct {
+	SystemID uint64
+	Timeline shard.Epoch
+	Flushed  uint64
+	History  string
+	Managed  bool // false while a running primary is being adopted
+}
+
+// progress is the result of a step that has changed something, or waits for an event that takes milliseconds. It is only reported if it persists.
+type progress string
+
+func (p progress) Error() string { return string(p) }
+
+// follow accepts the epoch, and starts the task.
+func (in *instance) follow(ctx context.Context, c shard.Copy) error {
+	if in.taskRuns(c.Epoch) {
+		return nil
+	}
+	if err := in.accept(ctx, c.Epoch); err != nil {
+		return err
+	}
+	err := in.update(func(s *state) {
+		if s.Phase == absent && c.Lost {
+			s.Phase = lost
+		} else if s.Phase == absent {
+			s.Phase = empty
+		}
+	})
+	if err != nil {
+		return err
+	}
+	s := &standby{instance: in, copy: c}
+	s.local.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connect(ctx) }
+	s.leader.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connectPeer(ctx, c.Leader.Endpoint) }
+	in.startTask(c, s.run)
+	return nil
+}
+
+func (s *standby) run(ctx context.Context) error {
+	defer s.local.close()
+	defer s.leader.close()
+	for since := time.Now(); ; {
+		err := s.step(ctx)
+		_, refused := errors.AsType[refusal](err)
+		if refused || ctx.Err() != nil {
+			return err
+		}
+		interval := tick
+		if err == nil {
+			since = time.Now()
+		} else if interval = pollInterval(since); time.Since(since) > stuckAfter {
+			s.warn(aboutProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
+		}
+		if err := wait(ctx, interval); err != nil {
+			return err
+		}
+	}
+}
+
+// step returns nil if the copy is whole and streams from the leader.
+func (s *standby) step(ctx context.Context) error {
+	if err := s.checkData(ctx); err != nil {
+		return err
+	}
+	st := s.state.Load()
+	if st.Phase == absent {
+		return refuse("the data directory %s has disappeared", s.server.data)
+	}
+	if st.hasData() {
+		if err := s.runServer(ctx, st); err != nil {
+			return err
+		}
+		if s.sample(ctx) {
+			return s.onStreaming(ctx)
+		}
+	}
+	if err := s.inspectSource(ctx); err != nil {
+		s.stuckSince = time.Time{}
+		return err
+	}
+	switch {
+	case !st.hasData():
+		return s.create(ctx)
+	case st.SystemID != s.source.SystemID && st.Adopted == 0: // two copies have run initdb, and the other one has won
+		return s.clone(ctx, "the leader has created another database")
+	case st.SystemID != s.source.SystemID:
+		return s.otherCluster(st.SystemID)
+	case st.Attached != s.copy.Epoch:
+		return s.attach(ctx)
+	}
+	return s.diagnose(ctx)
+}
+
+// runServer gives the server its role, and starts it.
+func (s *standby) runServer(ctx context.Context, st *state) error {
+	var r role
+	if st.Attached == s.copy.Epoch {
+		r = role{primary: s.copy.Leader.Endpoint, name: copyName(s.copy.Replica), slot: slotName(s.copy.Replica)}
+		if st.Phase == whole {
+			r.name = voterName(s.copy.Replica, s.copy.Epoch)
+		}
+	}
+	s.files.Lock()
+	configured := s.role != nil && *s.role == r && s.written != nil
+	s.files.Unlock()
+	if !configured {
+		if err := s.configure(r); err != nil {
+			return refusal{err}
+		}
+	}
+	if st.Phase == recovering && s.rewinds > 0 && !s.lastStart.IsZero() && !s.server.running() {
+		s.log.Warn("the server has failed after a rewind", "error", s.server.exitError())
+		return errors.Join(progress("cloning"), s.update(func(s *state) { s.Phase = partial }))
+	}
+	return s.ensureRunning(ctx)
+}
+
+// sample reads the state of the server, and reports whether it streams the leader's timeline.
+func (s *standby) sample(ctx context.Context) bool {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	var r struct {
+		Streaming                bool
+		Timeline                 shard.Epoch
+		Flushed, Replayed, Heard uint64
+	}
+	conn, err := s.local.get(ctx)
+	if err == nil {
+		err = conn.QueryRow(ctx, `
+			select coalesce(status = 'streaming' and slot_name = $1, false), coalesce(received_tli, 0), coalesce(flushed_lsn - '0/0', 0)::int8,
+			       coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::int8, coalesce(latest_end_lsn - '0/0', 0)::int8
+			from (select) one left join pg_stat_wal_receiver on true`, slotName(s.copy.Replica)).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard)
+	}
+	streaming := err == nil && r.Streaming && r.Timeline == s.source.Timeline
+	s.observe(func(o *observation) {
+		o.activity, o.streaming = "connecting", streaming && s.state.Load().Phase == whole
+		if streaming {
+			o.lag = max(0, int64(r.Heard-r.Replayed))
+			o.Held.Position, o.Held.Heard = shard.Position{Epoch: r.Timeline, Offset: r.Flushed}, shard.Position{Epoch: r.Timeline, Offset: r.Heard}
+		}
+	})
+	return streaming
+}
+
+// inspectSource returns an error unless the leader's server is ready for this copy.
+func (s *standby) inspectSource(ctx context.Context) error {
+	conn, err := s.leader.get(ctx)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	s.source, err = queryOne[source](ctx, conn, `
+		select system_identifier, timeline, flushed,
+		       coalesce(pg_read_file('pg_wal/' || upper(lpad(to_hex(timeline), 8, '0')) || '.history', 0, 1 << 24, true), ''), epoch <> ''
+		from pg_control_system(), coalesce(current_setting('cairn.epoch', true), '') epoch,
+		     (select `+sqlTimeline+` timeline, `+sqlFlushed+` flushed where not pg_is_in_recovery() offset 0) position
+		where epoch in ($1, '') and exists (select from pg_replication_slots where slot_name = $2)`, fmt.Sprint(s.copy.Epoch), slotName(s.copy.Replica))
+	if errors.Is(err, pgx.ErrNoRows) {
+		return progress("the leader is not ready")
+	}
+	return err
+}
+
+// create gets the files of a copy that has none.
+func (s *standby) create(ctx context.Context) error {
+	if st := s.state.Load(); st.Phase != partial && s.adopts && !isEmpty(s.server.data) {
+		return s.adoptStandby(ctx)
+	}
+	return s.clone(ctx, "the copy is "+string(s.state.Load().Phase))
+}
+
+// attach lets a fenced standby stream, unless it has WAL that the leader lacks. Such a standby must not even connect: it would report its own LSNs as flushed.
+func (s *standby) attach(ctx context.Context) error {
+	if s.state.Load().Phase == whole {
+		at, err := s.localPosition(ctx)
+		if err != nil {
+			return err
+		}
+		if s.diverged(at) {
+			return s.rewind(ctx, at)
+		}
+	}
+	return errors.Join(progress("connecting"), s.update(func(st *state) { st.Attached = s.copy.Epoch }))
+}
+
+// localPosition fails while the standby replays local files.
+func (s *standby) localPosition(ctx context.Context) (shard.Position, error) {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	conn, err := s.local.get(ctx)
+	if err != nil {
+		return shard.Position{}, err
+	}
+	return s.finalPosition(ctx, conn)
+}
+
+func (s *standby) diverged(at shard.Position) bool {
+	return at.Offset > fork(s.source.History, s.source.Timeline, at.Epoch)
+}
+
+// diagnose finds out why an attached standby does not stream from a leader that is ready. PostgreSQL would retry indefinitely.
+func (s *standby) diagnose(ctx context.Context) error {
+	if s.stuckSince.IsZero() {
+		s.stuckSince = time.Now()
+	}
+	if time.Since(s.stuckSince) < stuckAfter {
+		return progress("connecting")
+	}
+	at, err := s.localPosition(ctx)
+	switch {
+	case err != nil && s.rewinds > 0 && s.rewoundWALIsGone(ctx):
+		return s.clone(ctx, "the leader no longer has the WAL that completes the rewind")
+	case err != nil:
+		return err
+	case s.diverged(at):
+		return s.rewind(ctx, at)
+	case s.leaderLacks(ctx, at.Offset):
+		return s.clone(ctx, "the leader no longer has the WAL from "+formatLSN(at.Offset))
+	case time.Since(s.stuckSince) > restartAfter || s.server.newestHistory() > at.Epoch+1 && at.Epoch < s.source.Timeline:
+		s.stuckSince = time.Time{} // a standby keeps its target timeline until it restarts, even if the leader is on another branch
+		return errors.Join(progress("restarting"), s.stop(ctx, "it does not stream"))
+	}
+	return fmt.Errorf("the WAL receiver does not connect: see %s", s.server.log)
+}
+
+// rewoundWALIsGone reports whether a server that accepts no connections yet can never become consistent.
+func (s *standby) rewoundWALIsGone(ctx context.Context) bool {
+	control, err := s.server.controlData(ctx)
+	return err == nil && s.leaderLacks(ctx, parseLSN(control["Minimum recovery ending location"]))
+}
+
+// leaderLacks reports whether the leader has removed the WAL that follows an LSN.
+func (s *standby) leaderLacks(ctx context.Context, lsn uint64) (gone bool) {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	err := s.leader.conn.QueryRow(ctx, `
+		select $1::pg_lsn < pg_current_wal_flush_lsn() and
+		       not exists (select from pg_ls_waldir() where substr(name, 9) = substr(pg_walfile_name($1::pg_lsn + 1), 9))`, formatLSN(lsn)).Scan(&gone)
+	return err == nil && gone
+}
+
+// onStreaming completes a recovering copy, and does the upkeep of a whole one.
+func (s *standby) onStreaming(ctx context.Context) error {
+	s.stuckSince = time.Time{}
+	if st := s.state.Load(); st.Phase == recovering {
+		at, err := s.position(ctx)
+		if err == nil && !s.source.Managed { // until then nothing fences the primary, so no other copy may lead
+			err = s.inspectSource(ctx)
+		}
+		if err != nil {
+			return err
+		}
+		if !s.source.Managed || at.Epoch != s.source.Timeline || at.Epoch == st.Floor.Epoch && at.Offset < st.Floor.Offset {
+			return progress("catching up")
+		}
+		s.log.Info("the copy is complete")
+		defer s.copy.Notify()
+		return errors.Join(progress("connecting"), s.update(func(s *state) { s.Phase, s.Floor = whole, shard.Position{} }), s.removeOldData())
+	}
+	s.rewinds = 0
+	s.warn(aboutProblem, "")
+	if s.state.Load().Unverified {
+		if err := errors.Join(s.update(func(s *state) { s.Unverified = false }), s.reconfigure()); err != nil {
+			return refusal{err}
+		}
+	}
+	if time.Since(s.upkept) >= upkeepInterval {
+		s.upkept = time.Now()
+		if err := s.upkeep(ctx); err != nil && ctx.Err() == nil {
+			s.log.Info("upkeep of the standby failed", "error", err)
+		}
+	}
+	return nil
+}
+
+// upkeep repairs settings and slots, and restarts the server if they need that.
+func (s *standby) upkeep(task context.Context) error {
+	ctx, cancel := context.WithTimeout(task, queryTimeout)
+	defer cancel()
+	st, local := s.state.Load(), s.local.conn
+	mayRestart, when := st.Adopted != s.copy.Epoch, "as soon as all other standbys stream"
+	if !mayRestart {
+		when = "after the first hand-over: cairn shard transfer"
+	}
+	if _, err := s.inspectSettings(ctx, local, when); err != nil || st.Paused {
+		return err
+	}
+	// A server pauses its replay if the primary has raised a limit above its own. When resumed, it exits, and standbyOptions raises the limit.
+	var pending bool
+	if err := local.QueryRow(ctx, `
+		select exists (select from pg_settings where pending_restart), case when pg_is_wal_replay_paused() then pg_wal_replay_resume() end`).Scan(&pending, nil); err != nil {
+		return err
+	}
+	leader, err := s.leader.get(ctx)
+	if err != nil {
+		return errors.Join(err, s.reconfigure())
+	}
+	slots, err := s.syncSlots(ctx, local, leader)
+	if err := errors.Join(err, s.reconfigure()); err != nil {
+		return err
+	}
+	if ok, err := s.lockRestart(ctx, leader, mayRestart && (pending || len(slots) > 0)); !ok {
+		return err
+	}
+	if err := s.stop(task, "settings or logical slots need a restart"); err != nil {
+		return err
+	}
+	return s.installSlots(slots)
+}
+
+// lockRestart reports whether this standby may restart now, if it wants to. An advisory lock on the primary lets one standby restart at a time, and only while
+// all of them stream. The standby releases it at its next upkeep, when it streams again.
+func (s *standby) lockRestart(ctx context.Context, leader *pgx.Conn, wanted bool) (ok bool, err error) {
+	if s.restarting {
+		s.restarting = false
+		_, err = leader.Exec(ctx, "select pg_advisory_unlock_all()")
+		return false, err
+	}
+	if !wanted {
+		return false, nil
+	}
+	if err := leader.QueryRow(ctx, "select pg_try_advisory_lock(hashtext('cairn-postgres restart'))").Scan(&s.restarting); err != nil || !s.restarting {
+		return false, err
+	}
+	err = leader.QueryRow(ctx, `
+		select bool_and(coalesce(state = 'streaming', false)) from pg_replication_slots left join pg_stat_replication on pid = active_pid
+		where slot_name ~ $1`, slotPattern).Scan(&ok)
+	return ok, err
+}

@@ -1,0 +1,121 @@
+package postgres
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"github.com/google/renameio/v2"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// phase describes the data of a copy. Only a whole copy acknowledges commits.
+//
+//	absent ─▶ empty ─┬─ initdb ───────────────────────────────▶ whole
+//	   └────▶ lost ──┴─▶ partial ── clone ──▶ recovering ─────────▲ │
+//	                        ▲  └─── rewind ──────▲                  │
+//	                        └───────────────────────────────────────┘
+type phase string
+
+const (
+	absent     phase = ""           // Cairn has not asked for a copy
+	empty      phase = "empty"      // a new copy, which has acknowledged nothing
+	lost       phase = "lost"       // its data has disappeared, and it does not know what it acknowledged
+	partial    phase = "partial"    // its files are unusable; it acknowledged nothing beyond state.Floor
+	recovering phase = "recovering" // its server needs the primary's WAL up to state.Floor
+	whole      phase = "whole"
+)
+
+// state is what the agent remembers about a copy across restarts. It is stored outside the data directory, which clones and rewinds overwrite.
+type state struct {
+	Phase    phase
+	Epoch    shard.Epoch // lower epochs are refused
+	Attached shard.Epoch // at this epoch, the copy's WAL was found to be a prefix of the primary's
+	Floor    shard.Position
+	SystemID uint64 // of the data directory
+
+	Primary    bool // the server may be running as a primary
+	Unverified bool // it was a primary, and may have commits that no other copy has
+	Paused     bool
+	Released   bool // handed back to the operator
+
+	// Only for a server that was adopted.
+	Adopted             shard.Epoch // it is not restarted for settings during this epoch
+	ConfigFile, HBAFile string
+}
+
+// hasData reports whether the agent runs a server on the copy's files.
+func (s *state) hasData() bool { return s.Phase == recovering || s.Phase == whole }
+
+func readState(dir string) (*state, error) {
+	s, path := &state{}, filepath.Join(dir, "state.json")
+	data, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return s, nil
+	} else if err == nil {
+		err = json.Unmarshal(data, s)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", path, err)
+	}
+	return s, nil
+}
+
+// update changes the state durably.
+func (in *instance) update(change func(*state)) error {
+	in.files.Lock()
+	defer in.files.Unlock()
+	next := *in.state.Load()
+	if change(&next); next == *in.state.Load() {
+		return nil
+	}
+	data, err := json.MarshalIndent(next, "", "  ")
+	if err != nil {
+		return err
+	}
+	if !exists(in.dir) {
+		if err := errors.Join(os.MkdirAll(in.dir, 0o700), syncDir(filepath.Dir(in.dir))); err != nil {
+			return err
+		}
+	}
+	if _, err := writeFile(filepath.Join(in.dir, "state.json"), string(data)+"\n"); err != nil {
+		return err
+	}
+	in.state.Store(&next)
+	return nil
+}
+
+// writeFile replaces a file atomically and durably, unless it has that content already.
+func writeFile(path, content string) (changed bool, err error) {
+	if old, err := os.ReadFile(path); err == nil && string(old) == content {
+		return false, nil
+	}
+	dir := filepath.Dir(path)
+	if err := renameio.WriteFile(path, []byte(content), 0o600, renameio.WithTempDir(dir)); err != nil {
+		return false, err
+	}
+	return true, syncDir(dir)
+}
+
+func syncDir(dir string) error {
+	f, err := os.Open(dir)
+	if err != nil {
+		return err
+	}
+	return errors.Join(f.Sync(), f.Close())
+}
+
+func exists(path string) bool {
+	_, err := os.Stat(path)
+	return !errors.Is(err, fs.ErrNotExist)
+}
+
+// isEmpty reports whether a directory is missing or has no entries.
+func isEmpty(dir string) bool {
+	entries, err := os.ReadDir(dir)
+	return len(entries) == 0 && (err == nil || errors.Is(err, fs.ErrNotExist))
+}

@@ -1,0 +1,104 @@
+// Command cairn-postgres is the agent with which Cairn manages the PostgreSQL servers of a node, and the tool to control that agent.
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"os/signal"
+	"syscall"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/agents/postgres"
+)
+
+func main() {
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	context.AfterFunc(ctx, stop) // a second signal kills the process
+	code := 2                    // until the command line is parsed
+	root := &cobra.Command{
+		Use:   "cairn-postgres",
+		Short: "Run PostgreSQL under Cairn",
+		Long: `cairn-postgres creates, promotes, fences and repairs the PostgreSQL servers of one node, as Cairn decides. cairn start --postgres FILE runs it.
+
+FILE is YAML:
+
+  directory: /var/lib/cairn-postgres
+  listen: db1:5432
+  password_file: /etc/cairn/postgres.password
+  parameters:
+    shared_buffers: 1GB
+  pg_hba:
+    - host all all 10.0.0.0/8 scram-sha-256`,
+		SilenceErrors: true, SilenceUsage: true,
+		PersistentPreRun: func(*cobra.Command, []string) { code = 1 },
+	}
+	root.AddCommand(newRun(), newStatus(), newReload(), newStop(), newRelease(), newInstallModule(), newDescribe())
+	if err := root.ExecuteContext(ctx); err != nil {
+		fmt.Fprintln(os.Stderr, "cairn-postgres:", err)
+		os.Exit(code)
+	}
+}
+
+// withConfig completes a command whose only argument is the configuration file.
+func withConfig(c *cobra.Command, run func(context.Context, postgres.Config) error) *cobra.Command {
+	c.Args = cobra.ExactArgs(1)
+	if c.Example == "" {
+		c.Example = "  cairn-postgres " + c.Name() + " /etc/cairn/postgres.yaml"
+	}
+	c.RunE = func(c *cobra.Command, args []string) error {
+		cfg, err := postgres.ReadConfig(args[0])
+		if err != nil {
+			return err
+		}
+		return run(c.Context(), cfg)
+	}
+	return c
+}
+
+// newDescribe returns the command with which cairn start reads the configuration.
+func newDescribe() *cobra.Command {
+	return withConfig(&cobra.Command{Use: "describe FILE", Hidden: true}, func(ctx context.Context, cfg postgres.Config) error {
+		if err := becomeUser(cfg); err != nil {
+			return err
+		}
+		if err := postgres.Check(ctx, cfg); err != nil {
+			return err
+		}
+		return json.NewEncoder(os.Stdout).Encode(map[string]string{"Name": cfg.Group, "Socket": cfg.Socket(), "Endpoint": cfg.Listen})
+	})
+}
+
+func newInstallModule() *cobra.Command {
+	c := &cobra.Command{
+		Use:   "install-module",
+		Short: "Build and install the server module that fences a former primary",
+		Long: `Build the server module for each installed version of PostgreSQL, and install it in that version's library directory. It needs a C compiler and
+the server's headers. Agents that start afterwards use it.`,
+		Example: `  apt-get install gcc libkrb5-dev postgresql-server-dev-all
+  cairn-postgres install-module
+  cairn-postgres install-module --bin-dir /opt/pg18/bin --output ./cairn.so`,
+		Args: cobra.NoArgs,
+	}
+	dirs := c.Flags().StringSlice("bin-dir", postgres.BinDirs(), "build for the PostgreSQL whose programs are in `DIR`")
+	output := c.Flags().String("output", "", "write the module for the last version to `FILE` instead")
+	c.RunE = func(c *cobra.Command, _ []string) error {
+		if len(*dirs) == 0 {
+			return errors.New("PostgreSQL was not found: install it, or use --bin-dir")
+		} else if *output != "" {
+			*dirs = (*dirs)[len(*dirs)-1:]
+		}
+		for _, dir := range *dirs {
+			path, err := postgres.InstallModule(c.Context(), dir, *output)
+			if err != nil {
+				return err
+			}
+			fmt.Println("installed", path)
+		}
+		return nil
+	}
+	return c
+}

@@ -1,0 +1,118 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"os/user"
+	"path/filepath"
+	"strconv"
+	"syscall"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/shard/agent"
+)
+
+// headerTimeout keeps idle connections from piling up on the HTTP port.
+const headerTimeout = 5 * time.Second
+
+func newRun() *cobra.Command {
+	return withConfig(&cobra.Command{
+		Use:   "run FILE",
+		Short: "Run the agent",
+		Long: `Run the agent until it receives SIGTERM. It then hands over what it leads, and stops its servers. If it is killed, its standbys continue.
+
+cairn start --postgres FILE runs this command whenever no agent is running. Run it yourself to have a supervisor such as systemd do that.`,
+	}, run)
+}
+
+func run(ctx context.Context, cfg postgres.Config) (err error) {
+	if err := becomeUser(cfg); err != nil {
+		return err
+	}
+	lock, err := lockDirectory(cfg)
+	if err != nil {
+		return err
+	}
+	defer lock.Close()
+	log := slog.New(slog.NewTextHandler(os.Stderr, nil))
+	a, err := postgres.Open(ctx, cfg, log)
+	if err != nil {
+		return err
+	}
+	public, err := net.Listen("tcp", cfg.HTTP)
+	if err != nil {
+		return fmt.Errorf("http: %w", err)
+	}
+	if err := os.RemoveAll(controlSocket(cfg)); err != nil {
+		return err
+	}
+	private, err := net.Listen("unix", controlSocket(cfg))
+	if err != nil {
+		return err
+	}
+	for l, handler := range map[net.Listener]http.Handler{public: a.Handler(), private: controlHandler(a)} {
+		s := &http.Server{Handler: handler, ReadHeaderTimeout: headerTimeout}
+		go func() { _ = s.Serve(l) }() // returns when the server is closed
+		defer s.Close()
+	}
+	log.Info("agent started", "group", cfg.Group, "listen", cfg.Listen, "http", cfg.HTTP, "bin_dir", cfg.BinDir)
+	if err := agent.Serve(ctx, cfg.Socket(), a); err != nil {
+		return err
+	}
+	log.Info("stopping the servers")
+	return a.Close(context.WithoutCancel(ctx))
+}
+
+// becomeUser creates the agent's directory. As root, it then switches to the user of the servers, because PostgreSQL refuses to run as root.
+func becomeUser(cfg postgres.Config) error {
+	if err := os.MkdirAll(cfg.Directory, 0o755); err != nil {
+		return fmt.Errorf("directory: %w", err)
+	}
+	if os.Geteuid() == 0 {
+		u, err := user.Lookup(cfg.User)
+		if err != nil {
+			return fmt.Errorf("user: %w", err)
+		}
+		names, err := u.GroupIds() // ssl-cert, for example
+		if err != nil {
+			return err
+		}
+		number := func(id string) int { n, _ := strconv.Atoi(id); return n } // always decimal on Linux
+		var groups []int
+		for _, id := range names {
+			groups = append(groups, number(id))
+		}
+		uid, gid := number(u.Uid), number(u.Gid)
+		if err := errors.Join(os.Chown(cfg.Directory, uid, gid), syscall.Setgroups(groups), syscall.Setgid(gid), syscall.Setuid(uid), os.Setenv("HOME", u.HomeDir)); err != nil {
+			return fmt.Errorf("switch to user %s: %w", cfg.User, err)
+		}
+	}
+	syscall.Umask(0o077)
+	return os.Chdir(cfg.Directory)
+}
+
+// lockDirectory excludes a second agent, until the file is closed. The file contains the process id.
+func lockDirectory(cfg postgres.Config) (*os.File, error) {
+	f, err := os.OpenFile(pidFile(cfg), os.O_RDWR|os.O_CREATE, 0o644)
+	if err != nil {
+		return nil, err
+	}
+	if err := syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != nil {
+		return nil, errors.Join(fmt.Errorf("another agent is running in %s", cfg.Directory), f.Close())
+	}
+	pid := fmt.Appendln(nil, os.Getpid())
+	if _, err := f.WriteAt(pid, 0); err != nil { // not truncated first: that could fail on a full disk
+		return nil, errors.Join(err, f.Close())
+	}
+	return f, f.Truncate(int64(len(pid)))
+}
+
+func pidFile(cfg postgres.Config) string { return filepath.Join(cfg.Directory, "agent.pid") }

@@ -1,0 +1,80 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn/node/shards"
+)
+
+// agentRestartInterval separates the starts of an agent that keeps failing.
+const agentRestartInterval = time.Second
+
+// postgresAgent is the process cairn-postgres, for cairn start --postgres.
+type postgresAgent struct {
+	program, file string
+	group         shards.Group
+}
+
+// findPostgresAgent finds the program, and lets it check its configuration file.
+func findPostgresAgent(file string) (a *postgresAgent, err error) {
+	a = &postgresAgent{}
+	self, _ := os.Executable() // otherwise PATH is searched
+	if a.program, err = exec.LookPath(filepath.Join(filepath.Dir(self), "cairn-postgres")); err != nil {
+		if a.program, err = exec.LookPath("cairn-postgres"); err != nil {
+			return nil, fmt.Errorf("--postgres: cairn-postgres is neither in %s nor in PATH: build it with make build", filepath.Dir(self))
+		}
+	}
+	if a.file, err = filepath.Abs(file); err != nil {
+		return nil, err
+	}
+	var stderr bytes.Buffer
+	cmd := exec.Command(a.program, "describe", a.file)
+	cmd.Stderr = &stderr
+	out, err := cmd.Output()
+	if err != nil {
+		return nil, fmt.Errorf("--postgres: %s", strings.TrimSpace(strings.TrimPrefix(stderr.String(), "cairn-postgres: ")))
+	}
+	return a, json.Unmarshal(out, &a.group)
+}
+
+// supervise starts the agent whenever none is running, until ctx ends. The agent outlives this process, so that its standbys continue while Cairn restarts.
+func (a *postgresAgent) supervise(ctx context.Context, log *slog.Logger) {
+	logFile := filepath.Join(filepath.Dir(a.group.Socket), "agent.log")
+	for ctx.Err() == nil {
+		notBefore := time.After(agentRestartInterval)
+		if conn, err := net.Dial("unix", a.group.Socket); err == nil {
+			_, _ = io.Copy(io.Discard, conn) // until the agent exits, or closes the idle connection
+			_ = conn.Close()
+		} else {
+			log.Info("starting the PostgreSQL agent", "log", logFile)
+			log.Warn("the PostgreSQL agent has exited", "error", a.run(logFile), "log", logFile)
+		}
+		select {
+		case <-notBefore:
+		case <-ctx.Done():
+		}
+	}
+}
+
+func (a *postgresAgent) run(logFile string) error {
+	out, err := os.OpenFile(logFile, os.O_WRONLY|os.O_CREATE|os.O_APPEND|syscall.O_NOFOLLOW, 0o644)
+	if err != nil {
+		return err
+	}
+	defer out.Close()
+	cmd := exec.Command(a.program, "run", a.file)
+	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = out, out, &syscall.SysProcAttr{Setsid: true}
+	return cmd.Run()
+}
