@@ -172,10 +172,21 @@ func (p *pass) bestNewLeader(from slot, v *view) (best slot, fit float64) {
 		if to == from || !p.mayLead(to) || v.r.rank(b.class) > rank || p.targetLoad.deltaAddLeader(b, v.e.load)+p.targetLoad.deltaRemoveLeader(a, v.e.load) >= enough {
 			continue
 		}
+		if v.e.keyspace.Managed() && !p.worthHandOver(a, b, v.e.load) {
+			continue
+		}
 		has, f := p.targetLoad.pressure(b, dimLeaders) < 0, p.targetLoad.fit(levelLeaders, a, b, v.e.load)
 		if best == none || has && !room || has == room && f < fit {
 			best, room, fit = to, has, f
 		}
 	}
 	return best, fit
+}
+
+// worthHandOver reports whether moving the leader of a shard from a to b balances shards, by number or by load. A hand-over may end the sessions of a database, so
+// it never just makes up for the leaders of Cairn's own ranges.
+func (p *pass) worthHandOver(a, b *node, load int64) bool {
+	byNumber := float64(2*a.shardsLed-1)/a.LeadWeight > float64(2*b.shardsLed+1)/b.LeadWeight
+	byLoad := p.targetLoad.delta(b, dimLoad, float64(load))+p.targetLoad.delta(a, dimLoad, -float64(load)) < -p.targetLoad.minGain(dimLeaders, 0, float64(load))
+	return a.shardsLed > 1 && (byNumber || byLoad)
 }

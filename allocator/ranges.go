@@ -218,6 +218,9 @@ func (s *Snapshot) count(at row, sign int64) {
 	if leader != none {
 		s.nodes[leader].sum[dimLeaders] += sign
 		s.nodes[leader].sum[dimLoad] += sign * e.load
+		if e.keyspace.Managed() {
+			s.nodes[leader].shardsLed += sign
+		}
 	}
 	s.version++
 }

@@ -78,6 +78,7 @@ type node struct {
 	dirty         bool    // changed; the ranges in held[sorted:] are not classified yet
 	sorted        int32
 	sum           sums  // including decisions in flight
+	shardsLed     int64 // the part of sum[dimLeaders] that is a database's shards
 	incoming      int64 // bytes that are being copied to it
 	bytesAtReport int64 // bytes of its ranges when it last reported its disk usage
 	moves         int   // replicas that are arriving or leaving
