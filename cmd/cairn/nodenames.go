@@ -64,13 +64,14 @@ func (n *nodeDirectory) list(ids []uint64) string {
 	return strings.Join(names, ",")
 }
 
-var nodeIDs = regexp.MustCompile(`\bn[1-9][0-9]*\b`)
+// nodeIDs also matches paths, whose parts are not ids.
+var nodeIDs = regexp.MustCompile(`\bn[1-9][0-9]*\b|\B/\S+`)
 
 // withNames replaces the ids of nodes and shards by names in a text from a node.
 func (n *nodeDirectory) withNames(text string) string {
 	return n.withShardNames(nodeIDs.ReplaceAllStringFunc(text, func(s string) string {
 		id, err := strconv.ParseUint(s[1:], 10, 64)
-		if err != nil {
+		if err != nil || s[0] == '/' {
 			return s
 		}
 		return n.name(id)

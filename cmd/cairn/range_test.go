@@ -175,8 +175,8 @@ func TestShardsAreNamedInTexts(t *testing.T) {
 	names.groups = func() []*metapb.KeyspaceRecord {
 		return []*metapb.KeyspaceRecord{{Name: "orders", First: &metapb.RangeDescriptor{RangeId: 101}, ShardGroup: &metapb.ShardGroup{Shards: 3}}}
 	}
-	got := names.withNames("r100, r101 of orders and r104 of users on n2: see cairn range why r103")
-	if want := "r100, orders/0 and r104 of users on db2: see cairn shard why orders/2"; got != want {
+	got := names.withNames("r100, r101 of orders and r104 of users on n2: see /var/n2/log, or cairn range why r103")
+	if want := "r100, orders/0 and r104 of users on db2: see /var/n2/log, or cairn shard why orders/2"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }
