@@ -67,7 +67,7 @@ func (in *instance) killPrimary(ctx context.Context) error {
 		return err
 	}
 	in.lastStart = in.lastStart.Add(-startInterval)
-	if exists(in.server.path("PG_VERSION")) {
+	if in.server.systemID() == in.state.Load().SystemID {
 		if err := in.server.markStandby(); err != nil {
 			return err
 		}

@@ -195,6 +195,8 @@ func (in *instance) checkData(ctx context.Context) error {
 			return err
 		}
 		return in.update(func(s *state) { *s = state{Epoch: s.Epoch, Paused: s.Paused} })
+	case in.server.systemID() != st.SystemID:
+		return refuse("%s belongs to another cluster (system identifier %d, not %d): move it away", in.server.data, in.server.systemID(), st.SystemID)
 	case !st.Primary && !exists(in.server.path("standby.signal")):
 		// Its timeline may collide with one that Cairn assigns, so it must not take part in anything.
 		return errors.Join(refuse("%s was promoted by hand, and was stopped: save what you need, then delete the directory to have it copied again", in.server.data),
@@ -224,8 +226,7 @@ func (in *instance) ensureRunning(ctx context.Context) error {
 
 // prepareStart checks a stopped server, and returns its control data.
 func (in *instance) prepareStart(ctx context.Context) (control map[string]string, err error) {
-	st := in.state.Load()
-	if st.Paused {
+	if in.state.Load().Paused {
 		return nil, errPaused
 	}
 	if err := in.checkVersion(); err != nil {
@@ -234,16 +235,11 @@ func (in *instance) prepareStart(ctx context.Context) (control map[string]string
 	if control, err = in.server.controlData(ctx); err != nil {
 		return nil, err
 	}
-	if id := control[systemID]; id != fmt.Sprint(st.SystemID) {
-		return nil, refuse("%s belongs to another cluster (system identifier %s, not %d): move it away", in.server.data, id, st.SystemID)
-	}
 	if err := in.server.kill(ctx); err != nil {
 		return nil, err
 	}
 	return control, errors.Join(in.checkPort(), in.server.trimHistories(), in.reconfigure())
 }
-
-const systemID = "Database system identifier"
 
 func (in *instance) checkVersion() error {
 	version, err := os.ReadFile(in.server.path("PG_VERSION"))

@@ -7,7 +7,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"time"
 
@@ -39,7 +38,7 @@ func (in *instance) initdb(ctx context.Context) error {
 	if _, err := in.server.run(ctx, "initdb", args...); err != nil {
 		return err
 	}
-	return in.install(ctx, next, whole)
+	return in.install(next, whole)
 }
 
 // clone copies the leader's data with pg_basebackup. The copy's present data stays in use until that has succeeded.
@@ -76,7 +75,7 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 	if err := s.update(func(s *state) { s.Phase, s.Floor = partial, floor }); err != nil {
 		return refusal{err}
 	}
-	if err := s.install(ctx, next, recovering); err != nil {
+	if err := s.install(next, recovering); err != nil {
 		return refusal{err}
 	}
 	s.rewinds, s.stuckSince = 0, time.Time{}
@@ -149,15 +148,8 @@ func (in *instance) newData() server {
 }
 
 // install replaces the data directory of a stopped server.
-func (in *instance) install(ctx context.Context, next server, p phase) error {
-	control, err := next.controlData(ctx)
-	if err != nil {
-		return err
-	}
-	id, err := strconv.ParseUint(control[systemID], 10, 64)
-	if err != nil {
-		return err
-	}
+func (in *instance) install(next server, p phase) error {
+	id := next.systemID()
 	if err := errors.Join(writeFiles(next, readFiles(in.server)), next.markStandby()); err != nil {
 		return err
 	}

@@ -3,6 +3,7 @@ package postgres
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
@@ -199,6 +200,12 @@ func (s server) controlData(ctx context.Context) (map[string]string, error) {
 		fields[name] = strings.TrimSpace(value)
 	}
 	return fields, err
+}
+
+// systemID returns the identifier of the database cluster, or 0 if it cannot be read. It is the first field of pg_control in every version.
+func (s server) systemID() uint64 {
+	data, _ := os.ReadFile(s.path("global", "pg_control"))
+	return binary.NativeEndian.Uint64(append(data, make([]byte, 8)...))
 }
 
 // environment returns the agent's environment with messages in English, and without variables that would redirect libpq.

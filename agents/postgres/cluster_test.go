@@ -1,0 +1,491 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"go.yaml.in/yaml/v3"
+
+	"github.com/cairndb/cairn/agents/postgres"
+)
+
+// These tests run the binaries and real servers, as an operator would. Each machine has its own loopback address.
+
+const patience = 40 * time.Second // only a broken program reaches it
+
+var (
+	binDir   = flag.String("bin-dir", "", "directory of PostgreSQL's programs (default: the newest installed version)")
+	tools    string // has cairn, cairn-postgres and cairn.so
+	clusters atomic.Int32
+)
+
+func TestMain(m *testing.M) {
+	flag.Parse()
+	if installed := postgres.BinDirs(); *binDir == "" && len(installed) > 0 {
+		*binDir = installed[len(installed)-1]
+	}
+	if *binDir == "" {
+		fmt.Println("SKIPPED agents/postgres: PostgreSQL is not installed")
+		return
+	}
+	if err := build(); err != nil {
+		fmt.Println(err)
+		os.Exit(1)
+	}
+	defer os.RemoveAll(tools)
+	m.Run()
+}
+
+func build() (err error) {
+	if tools, err = publicTempDir(); err != nil {
+		return err
+	}
+	cmd := exec.Command("go", "build", "-trimpath", "-o", tools+"/", "../../cmd/cairn", "../../cmd/cairn-postgres")
+	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return fmt.Errorf("%w: %s", err, out)
+	}
+	_, err = postgres.InstallModule(context.Background(), *binDir, filepath.Join(tools, "cairn.so"))
+	return err
+}
+
+// publicTempDir has a path that is short enough for sockets, and open to the user of the servers.
+func publicTempDir() (string, error) {
+	dir, err := os.MkdirTemp("", "pg")
+	if err != nil {
+		return "", err
+	}
+	return dir, os.Chmod(dir, 0o755)
+}
+
+type cluster struct {
+	*testing.T
+	dir      string
+	subnet   string
+	founders int
+	machines []*machine
+}
+
+// machine has a Cairn node, an agent and servers. Change its configuration before it starts.
+type machine struct {
+	c             *cluster
+	name, ip, dir string
+	config        map[string]any
+	parameters    map[string]any
+	cairn         *exec.Cmd // nil while it is down
+}
+
+// newCluster returns n machines that have not started.
+func newCluster(t *testing.T, n int) *cluster {
+	dir, err := publicTempDir()
+	c := &cluster{T: t, dir: dir, founders: n, subnet: fmt.Sprintf("127.%d.%d.", 100+os.Getpid()%100, clusters.Add(1)%250)}
+	c.must(err)
+	t.Cleanup(func() {
+		for _, m := range c.machines {
+			m.kill()
+			if t.Failed() {
+				t.Logf("%s:\n%s\n%s\n%s", m.name, tail(m.read("cairn.log"), 5), tail(m.read("pg/agent.log"), 30), tail(m.read("old/log")+m.read("pg/0/server.log"), 20))
+			}
+		}
+		c.must(os.RemoveAll(dir))
+	})
+	for range n {
+		c.add()
+	}
+	return c
+}
+
+// startCluster returns three machines with one shard, whose table t is empty.
+func startCluster(t *testing.T, configure func(*machine), createFlags ...string) *cluster {
+	t.Parallel()
+	c := newCluster(t, 3)
+	for _, m := range c.machines {
+		if configure != nil {
+			configure(m)
+		}
+		m.start()
+	}
+	c.create(createFlags...)
+	c.healthy().exec("create table t (v text)")
+	return c
+}
+
+func (c *cluster) add() *machine {
+	n := fmt.Sprint(len(c.machines) + 1)
+	m := &machine{c: c, name: "db" + n, ip: c.subnet + n, dir: filepath.Join(c.dir, "db"+n), parameters: map[string]any{"shared_buffers": "16MB"}}
+	m.config = map[string]any{
+		"directory": "pg", "listen": m.ip + ":6432", "bin_dir": *binDir, "module": filepath.Join(tools, "cairn.so"), "password_file": "password",
+		"parameters": m.parameters, "pg_hba": []string{"host all all 127.0.0.0/8 trust"}, "unresponsive_after": "30s",
+	}
+	c.must(os.Mkdir(m.dir, 0o755))
+	m.write("password", password+"\n")
+	c.machines = append(c.machines, m)
+	return m
+}
+
+const password = `s3cr:e\t'word`
+
+func (c *cluster) must(err error) {
+	c.Helper()
+	if err != nil {
+		c.Fatal(err)
+	}
+}
+
+// await waits until f returns nil.
+func (c *cluster) await(what string, f func() error) {
+	c.Helper()
+	for deadline := time.Now().Add(patience); ; <-time.After(50 * time.Millisecond) {
+		err := f()
+		if err == nil {
+			return
+		} else if time.Now().After(deadline) {
+			out, _ := c.try("shard", "show", "pg/0")
+			c.Fatalf("waiting for %s: %v\n%s", what, err, out)
+		}
+	}
+}
+
+// try runs a command of cairn against a node that is up.
+func (c *cluster) try(args ...string) (string, error) {
+	host := c.machines[slices.IndexFunc(c.machines, func(m *machine) bool { return m.cairn != nil })]
+	return run(exec.Command(filepath.Join(tools, "cairn"), append(args, "--host", host.ip+":7400")...))
+}
+
+func (c *cluster) cairn(args ...string) string {
+	c.Helper()
+	out, err := c.try(args...)
+	c.must(err)
+	return out
+}
+
+func run(cmd *exec.Cmd) (string, error) {
+	var stderr strings.Builder
+	cmd.Stderr = &stderr
+	out, err := cmd.Output()
+	if err != nil {
+		return string(out), fmt.Errorf("%s: %w: %s", cmd, err, stderr.String())
+	}
+	return string(out), nil
+}
+
+func (c *cluster) create(flags ...string) {
+	c.Helper()
+	c.await("the group", func() error {
+		_, err := c.try(append([]string{"shard-group", "create", "pg", "--storage", "postgres"}, flags...)...)
+		return err
+	})
+}
+
+// awaitOutput waits until the output of a command of cairn contains all texts.
+func (c *cluster) awaitOutput(command string, texts ...string) {
+	c.Helper()
+	c.await("cairn "+command, func() error {
+		out, err := c.try(strings.Fields(command)...)
+		return errors.Join(err, contains(out, texts...))
+	})
+}
+
+func contains(s string, texts ...string) error {
+	for _, text := range texts {
+		if !strings.Contains(s, text) {
+			return fmt.Errorf("got\n%s\nwant %q in it", s, text)
+		}
+	}
+	return nil
+}
+
+// primary waits for the primary of shard 0.
+func (c *cluster) primary() (found *machine) {
+	c.Helper()
+	c.await("a primary", func() error {
+		for _, m := range c.machines {
+			if found = m; m.check("/primary") == nil {
+				return nil
+			}
+		}
+		return errors.New("no machine passes /primary")
+	})
+	return found
+}
+
+// healthy waits until all copies of shard 0 have caught up, and returns the primary.
+func (c *cluster) healthy() *machine {
+	c.Helper()
+	c.await("three complete copies", func() error {
+		out, err := c.try("shard", "show", "pg/0", "-o", "json")
+		if strings.Count(out, `"caught up"`) != 2 || !strings.Contains(out, `"led"`) {
+			return errors.Join(err, errors.New(out))
+		}
+		return nil
+	})
+	p := c.primary()
+	for _, m := range c.others(p) {
+		c.await("a standby on "+m.name, func() error { return m.check("/replica") })
+	}
+	return p
+}
+
+// successor waits until another machine than m has the primary.
+func (c *cluster) successor(m *machine) (next *machine) {
+	c.Helper()
+	c.await("another primary", func() error {
+		if next = c.primary(); next == m {
+			return errors.New(m.name + " still leads")
+		}
+		return nil
+	})
+	return next
+}
+
+func (c *cluster) others(m *machine) []*machine {
+	return slices.DeleteFunc(slices.Clone(c.machines), func(o *machine) bool { return o == m })
+}
+
+// transfer hands shard 0 over, and returns when all copies are healthy again.
+func (c *cluster) transfer(to *machine) {
+	c.Helper()
+	c.cairn("shard", "transfer", "pg/0", "--to", to.name)
+	c.await("the hand-over", func() error { return to.check("/primary") })
+	c.healthy()
+}
+
+// awaitRows waits until every copy has exactly these rows in t.
+func (c *cluster) awaitRows(want string) {
+	c.Helper()
+	c.healthy()
+	for _, m := range c.machines {
+		m.awaitValue("select coalesce(string_agg(v, ',' order by v), '') from t", want)
+	}
+}
+
+func (m *machine) path(name string) string { return filepath.Join(m.dir, name) }
+
+func (m *machine) read(name string) string {
+	data, _ := os.ReadFile(m.path(name))
+	return string(data)
+}
+
+func (m *machine) write(name, content string) {
+	m.c.must(os.WriteFile(m.path(name), []byte(content), 0o644))
+}
+
+func (m *machine) writeConfig() {
+	config, err := yaml.Marshal(m.config)
+	m.c.must(err)
+	m.write("postgres.yaml", string(config))
+}
+
+// start starts the Cairn node, which starts the agent. Leases are long, so that a busy machine causes no failover.
+func (m *machine) start() {
+	m.writeConfig()
+	log, err := os.OpenFile(m.path("cairn.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
+	m.c.must(err)
+	defer log.Close()
+	var join []string
+	for _, o := range m.c.machines[:m.c.founders] {
+		join = append(join, o.ip+":7400")
+	}
+	m.cairn = exec.Command(filepath.Join(tools, "cairn"), "start", "--name", m.name, "--store", m.path("cairn"), "--listen", m.ip+":7400",
+		"--join", strings.Join(join, ","), "--postgres", m.path("postgres.yaml"), "--support-interval", "200ms", "--support-duration", "1s")
+	if slices.Index(m.c.machines, m) < m.c.founders {
+		m.cairn.Args = append(m.cairn.Args, "--bootstrap-expect", fmt.Sprint(m.c.founders))
+	}
+	m.cairn.Stderr = log
+	m.c.must(m.cairn.Start())
+}
+
+func (m *machine) stopCairn(sig syscall.Signal) {
+	if m.cairn != nil {
+		m.c.must(m.cairn.Process.Signal(sig))
+		_ = m.cairn.Wait()
+		m.cairn = nil
+	}
+}
+
+// kill kills all processes of the machine.
+func (m *machine) kill() {
+	m.stopCairn(syscall.SIGKILL)
+	for m.signal("", syscall.SIGKILL) > 0 {
+		<-time.After(10 * time.Millisecond)
+	}
+}
+
+// signal signals the agent and the processes of the servers, if their command line contains a word. It returns their number.
+func (m *machine) signal(word string, sig syscall.Signal) (n int) {
+	entries, _ := os.ReadDir("/proc")
+	for _, e := range entries {
+		pid, _ := strconv.Atoi(e.Name())
+		cwd, _ := os.Readlink("/proc/" + e.Name() + "/cwd")
+		line, _ := os.ReadFile("/proc/" + e.Name() + "/cmdline")
+		ours := strings.HasPrefix(cwd, m.dir+"/") || strings.Contains(string(line), m.dir+"/") && !strings.Contains(string(line), "--store")
+		if pid > 0 && ours && strings.Contains(string(line), word) && syscall.Kill(pid, sig) == nil {
+			n++
+		}
+	}
+	return n
+}
+
+func (m *machine) postmaster() int {
+	pid, _ := strconv.Atoi(strings.SplitN(m.read("pg/0/data/postmaster.pid"), "\n", 2)[0])
+	return pid
+}
+
+func (m *machine) killPostmaster() {
+	if m.postmaster() == 0 {
+		m.c.Fatalf("%s has no postmaster", m.name)
+	}
+	m.c.must(syscall.Kill(m.postmaster(), syscall.SIGKILL))
+}
+
+// agent runs a command of cairn-postgres.
+func (m *machine) agent(command string) (string, error) {
+	m.writeConfig()
+	return run(exec.Command(filepath.Join(tools, "cairn-postgres"), command, m.path("postgres.yaml")))
+}
+
+// byHand runs a program as the user of the servers.
+func (m *machine) byHand(program string, args ...string) {
+	m.c.Helper()
+	if _, err := os.Stat(filepath.Join(*binDir, program)); err == nil {
+		program = filepath.Join(*binDir, program)
+	}
+	if os.Geteuid() == 0 {
+		program, args = "runuser", append([]string{"-u", "postgres", "--", program}, args...)
+	}
+	cmd := exec.Command(program, args...)
+	cmd.Dir = "/"
+	_, err := run(cmd)
+	m.c.must(err)
+}
+
+// ownDir creates a directory that belongs to the user of the servers.
+func (m *machine) ownDir(name string) string {
+	m.c.must(errors.Join(os.MkdirAll(m.path(name), 0o755), os.Chmod(m.path(name), 0o777)))
+	return m.path(name)
+}
+
+func (m *machine) get(path string) (string, error) {
+	resp, err := (&http.Client{Timeout: time.Second}).Get("http://" + m.ip + ":8008" + path)
+	if err != nil {
+		return "", err
+	}
+	defer resp.Body.Close()
+	body, err := io.ReadAll(resp.Body)
+	if resp.StatusCode != http.StatusOK {
+		err = fmt.Errorf("%s on %s: %s: %s", path, m.name, resp.Status, body)
+	}
+	return string(body), err
+}
+
+func (m *machine) check(path string) error {
+	_, err := m.get(path)
+	return err
+}
+
+func superuser() string {
+	if os.Geteuid() == 0 {
+		return "postgres"
+	}
+	return os.Getenv("USER")
+}
+
+func (m *machine) dial(shard int) (*pgx.Conn, error) {
+	return pgx.Connect(m.c.Context(), fmt.Sprintf("host=%s port=%d user=%s dbname=postgres sslmode=disable connect_timeout=10", m.ip, 6432+shard, superuser()))
+}
+
+// session returns a session on shard 0 that lasts until the end of the test.
+func (m *machine) session() *pgx.Conn {
+	m.c.Helper()
+	conn, err := m.dial(0)
+	m.c.must(err)
+	return conn
+}
+
+// query runs statements in a new session on shard 0, and returns the first value of the last result.
+func (m *machine) query(statements ...string) (string, error) {
+	conn, err := m.dial(0)
+	if err != nil {
+		return "", err
+	}
+	defer conn.Close(context.Background())
+	return query(conn, statements...)
+}
+
+func query(conn *pgx.Conn, statements ...string) (value string, err error) {
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	defer cancel()
+	for _, s := range statements {
+		results, err := conn.PgConn().Exec(ctx, s).ReadAll()
+		if err != nil {
+			return "", fmt.Errorf("%s: %w", s, err)
+		}
+		if rows := results[len(results)-1].Rows; len(rows) > 0 {
+			value = string(rows[0][0])
+		}
+	}
+	return value, nil
+}
+
+func (m *machine) exec(statements ...string) string {
+	m.c.Helper()
+	value, err := m.query(statements...)
+	m.c.must(err)
+	return value
+}
+
+func (m *machine) awaitValue(sql, want string) {
+	m.c.Helper()
+	m.c.await(sql+" on "+m.name, func() error {
+		got, err := m.query(sql)
+		if err == nil && got != want {
+			err = fmt.Errorf("got %q, want %q", got, want)
+		}
+		return err
+	})
+}
+
+// wantLog checks the agent's log.
+func (m *machine) wantLog(text string, times int) {
+	m.c.Helper()
+	if got := strings.Count(m.read("pg/agent.log"), text); got != times {
+		m.c.Errorf("the log of %s has %q %d times, want %d", m.name, text, got, times)
+	}
+}
+
+// stallReplication stops the primary's WAL senders, so that it is alone with what it writes afterwards.
+func (m *machine) stallReplication() {
+	m.c.Helper()
+	if n := m.signal("walsender cairn", syscall.SIGSTOP); n != 2 {
+		m.c.Fatalf("stopped %d WAL senders, want 2", n)
+	}
+}
+
+// diverge gives the primary a row that no standby has.
+func (m *machine) diverge(more ...string) {
+	m.c.Helper()
+	m.stallReplication()
+	m.exec(append([]string{"set synchronous_commit = local", "insert into t values ('tail')"}, more...)...)
+}
+
+func tail(s string, n int) string {
+	lines := strings.Split(s, "\n")
+	return strings.Join(lines[max(0, len(lines)-n):], "\n")
+}

@@ -1,0 +1,319 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/jackc/pgx/v5/pgconn"
+)
+
+func withoutModule(m *machine) { m.config["module"] = "none" }
+
+// wantRefused checks that the module has refused a statement or a login.
+func (c *cluster) wantRefused(what string, err error) {
+	c.Helper()
+	if e, ok := errors.AsType[*pgconn.PgError](err); !ok || e.Code != "57P03" {
+		c.Errorf("%s: got error %v, want SQLSTATE 57P03", what, err)
+	}
+}
+
+func TestHandOverAndFailover(t *testing.T) {
+	c := startCluster(t, nil)
+	libpq := func(sql string) {
+		t.Helper()
+		hosts := fmt.Sprintf("host=%[1]s1,%[1]s2,%[1]s3 port=6432 user=%s dbname=postgres target_session_attrs=read-write", c.subnet, superuser())
+		_, err := run(exec.Command(filepath.Join(*binDir, "psql"), "-X", hosts, "-c", sql))
+		c.must(err)
+	}
+	first := c.primary()
+	second := c.others(first)[0]
+	libpq("insert into t values ('a')")
+	if err := errors.Join(first.check("/health"), second.check("/health"), second.check("/replica?lag=1GB")); err != nil {
+		t.Error(err)
+	}
+	if first.check("/replica") == nil || second.check("/primary") == nil || first.check("/primary?shard=1") == nil {
+		t.Error("a check passes for the wrong role or shard")
+	}
+
+	c.transfer(second)
+	libpq("insert into t values ('b')")
+	first.wantLog("rewinding", 0)
+	metrics, err := second.get("/metrics")
+	c.must(errors.Join(err, contains(metrics, `cairn_postgres_state{group="pg",shard="0",state="primary"} 1`, `cairn_postgres_timeline{group="pg",shard="0"} 2`)))
+
+	second.killPostmaster()
+	third := c.successor(second)
+	libpq("insert into t values ('c')")
+	c.awaitRows("a,b,c")
+
+	standby := c.others(third)[0]
+	pid := standby.postmaster()
+	standby.stopCairn(syscall.SIGKILL)
+	standby.signal("cairn-postgres\x00run", syscall.SIGKILL)
+	libpq("insert into t values ('d')")
+	standby.awaitValue("select count(*) from t", "4")
+	standby.start()
+	if c.healthy(); standby.postmaster() != pid {
+		t.Error("the standby did not outlive its agent and its node")
+	}
+
+	lines, _ := exec.Command("ps", "axeww").Output()
+	for _, m := range c.machines {
+		if text := m.read("cairn.log") + m.read("pg/agent.log") + m.read("pg/0/server.log") + m.read("pg/0/data/postgresql.auto.conf") + string(lines); strings.Contains(text, "s3cr") {
+			t.Errorf("the password appears in the logs, settings or processes of %s", m.name)
+		}
+	}
+}
+
+func TestRewindBeforeFirstCheckpointDiscardsTail(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.parameters["checkpoint_timeout"] = "1h" })
+	old := c.primary()
+	old.exec("create table dirty as select generate_series(1, 200000)") // the checkpoint after the promotion spreads these pages over the hour
+	old.diverge()
+	old.killPostmaster()
+	c.successor(old).exec("insert into t values ('new')")
+	c.awaitRows("new")
+	old.wantLog("msg=rewinding", 1)
+	old.wantLog("cloning the leader\" shard=0 reason=\"the copy is partial", 0)
+}
+
+func TestRewindWithoutWALClones(t *testing.T) {
+	c := startCluster(t, nil)
+	old := c.primary()
+	segment := old.exec("checkpoint", "insert into t values ('old')", "select pg_walfile_name(pg_current_wal_lsn())")
+	old.diverge("select pg_switch_wal()", "insert into t values ('tail')", "checkpoint")
+	old.kill()
+	c.must(os.Remove(old.path("pg/0/data/pg_wal/" + segment)))
+	c.successor(old).exec("insert into t values ('new')")
+	old.start()
+	c.awaitRows("new,old")
+	old.wantLog("the rewind failed, so the copy is cloned", 1)
+	if _, err := os.Stat(old.path("pg/0/data.cairn-old")); err == nil {
+		t.Error("the old data remains although the copy is whole")
+	}
+}
+
+func TestFormerPrimaryThatReturnsAloneServesNothing(t *testing.T) {
+	c := startCluster(t, nil)
+	first := c.primary()
+	first.diverge()
+	first.kill()
+	second := c.successor(first)
+	second.exec("insert into t values ('second')")
+	for _, m := range c.others(first) {
+		m.kill()
+	}
+
+	first.start()
+	c.await("the agent", func() error { return first.check("/liveness") })
+	first.byHand("pg_ctl", "start", "-D", first.path("pg/0/data"), "-l", first.path("pg/0/server.log"))
+	_, err := first.query("select * from t")
+	c.wantRefused("a read of the former primary, started by hand", err)
+	if first.check("/health") == nil {
+		t.Error("the former primary is shown as healthy")
+	}
+
+	third := c.others(first)[0]
+	if third == second {
+		third = c.others(first)[1]
+	}
+	third.start()
+	if p := c.primary(); p != third || p.exec("select string_agg(v, ',') from t") != "second" {
+		t.Errorf("%s leads, want %s with the row of the second primary", p.name, third.name)
+	}
+}
+
+// The primary's node dies while a session and a logical consumer would hold up any shutdown.
+func TestDeadlineWinsOverSessions(t *testing.T) {
+	for name, configure := range map[string]func(*machine){"module": func(*machine) {}, "no module": withoutModule} {
+		t.Run(name, func(t *testing.T) {
+			c := startCluster(t, func(m *machine) { configure(m); m.parameters["wal_level"] = "logical" })
+			old := c.primary()
+			if name == "no module" {
+				c.awaitOutput("shard show pg/0", "without the module, a former primary can serve stale reads")
+			}
+			old.hangLogicalConsumer()
+			writer := old.session()
+			_, err := query(writer, "set synchronous_commit = local", "begin", "insert into t values ('late')")
+			c.must(err)
+			old.stopCairn(syscall.SIGKILL)
+			c.successor(old).exec("insert into t values ('new')")
+			if _, err := query(writer, "commit"); err == nil {
+				t.Error("the former primary has committed")
+			}
+			c.await("the end of the former primary", func() error { return contains(old.read("pg/agent.log"), "stopped because it had no lease") })
+			old.start()
+			c.awaitRows("new")
+		})
+	}
+}
+
+// hangLogicalConsumer connects a consumer that never confirms anything.
+func (m *machine) hangLogicalConsumer() {
+	conn, err := pgconn.Connect(m.c.Context(), fmt.Sprintf("host=%s port=6432 user=%s dbname=postgres replication=database", m.ip, superuser()))
+	m.c.must(err)
+	m.c.Cleanup(func() { conn.Conn().Close() })
+	_, err = conn.Exec(m.c.Context(), "CREATE_REPLICATION_SLOT hung TEMPORARY LOGICAL test_decoding").ReadAll()
+	m.c.must(err)
+	conn.Exec(m.c.Context(), "START_REPLICATION SLOT hung LOGICAL 0/0")
+	m.awaitValue("select count(*) from pg_stat_replication where state = 'streaming'", "3")
+}
+
+func TestHandOverEndsSessionsThatNeverEnd(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.parameters["wal_level"] = "logical" })
+	old := c.primary()
+	old.hangLogicalConsumer()
+	old.exec("insert into t values ('a')")
+	_, err := query(old.session(), "begin", "insert into t values ('open')")
+	c.must(err)
+	c.transfer(c.others(old)[0])
+	c.awaitRows("a")
+	c.awaitOutput("shard show pg/0", "planned hand-over from "+old.name)
+}
+
+func TestWokenPrimaryRefusesReads(t *testing.T) {
+	c := startCluster(t, nil)
+	old := c.primary()
+	reader := old.session()
+	c.must(old.cairn.Process.Signal(syscall.SIGSTOP))
+	old.signal("", syscall.SIGSTOP)
+	c.successor(old).exec("insert into t values ('new')")
+	old.signal("postgres: ", syscall.SIGCONT) // only the server wakes
+	c.must(syscall.Kill(old.postmaster(), syscall.SIGCONT))
+	_, err := query(reader, "select count(*) from t")
+	c.wantRefused("a read in an open session", err)
+	_, err = query(reader, "copy t to stdout")
+	c.wantRefused("a copy in an open session", err)
+	_, err = old.dial(0)
+	c.wantRefused("a login", err)
+}
+
+func TestCancelledCommitStaysInvisible(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.parameters["max_prepared_transactions"] = 2 })
+	p := c.primary()
+	p.exec("begin", "insert into t values ('prepared')", "prepare transaction 'p'")
+	p.stallReplication()
+	done := make(chan error, 2)
+	for _, sql := range []string{"insert into t values ('waits')", "commit prepared 'p'"} {
+		go func() { _, err := p.query(sql); done <- err }()
+	}
+	const waiting = " from pg_stat_activity where wait_event = 'SyncRep'"
+	p.awaitValue("select count(*)"+waiting, "2")
+	p.exec("select pg_cancel_backend(pid)" + waiting)
+	if got := p.exec("select bool_or(pg_terminate_backend(pid, 500))" + waiting); got != "f" {
+		t.Errorf("a waiting commit was terminated: got %q, want f", got)
+	}
+	if got := p.exec("select count(*) from t"); got != "0" || len(done) > 0 {
+		t.Errorf("before any standby has the commits: %s rows are visible, and %d clients have an answer", got, len(done))
+	}
+	p.signal("walsender", syscall.SIGCONT)
+	<-done
+	<-done
+	c.awaitRows("prepared,waits")
+}
+
+func TestHungPrimaryIsReplaced(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.config["unresponsive_after"] = "4s" })
+	old := c.primary()
+	c.must(syscall.Kill(old.postmaster(), syscall.SIGSTOP))
+	old.signal("postgres: ", syscall.SIGSTOP)
+	c.awaitOutput("shard show pg/0", "did not answer for 4s")
+	c.healthy().exec("insert into t values ('new')")
+	c.awaitRows("new")
+}
+
+func TestStandbyWithoutItsWALIsCloned(t *testing.T) {
+	c := startCluster(t, func(m *machine) {
+		m.parameters["max_slot_wal_keep_size"], m.parameters["wal_keep_size"] = "48MB", "0"
+	})
+	p := c.primary()
+	standby := c.others(p)[0]
+	standby.kill()
+	for range 6 {
+		p.exec("select pg_logical_emit_message(true, 'test', 'fill')", "select pg_switch_wal()")
+	}
+	p.exec("checkpoint", "insert into t values ('new')")
+	c.awaitOutput("shard show pg/0", "exceeded max_slot_wal_keep_size")
+	standby.start()
+	c.await("a healthy standby", func() error { return standby.check("/replica") })
+	standby.wantLog("the leader no longer has the WAL", 1) // it was not healthy before that
+	c.awaitRows("new")
+}
+
+func TestDeletedCopyIsCloned(t *testing.T) {
+	c := startCluster(t, nil)
+	p := c.primary()
+	p.exec("insert into t values ('a')")
+	standby := c.others(p)[0]
+	standby.kill()
+	c.must(os.RemoveAll(standby.path("pg/0/data")))
+	standby.start()
+	c.awaitOutput("events --kind copy-lost", standby.name)
+	c.awaitRows("a")
+}
+
+func TestLogicalSlotSurvivesFailover(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.parameters["wal_level"] = "logical" })
+	old := c.primary()
+	const changes = "select string_agg(substring(data from '''(.*)'''), ',') from pg_logical_slot_get_changes('consumer', null, null)"
+	old.exec("select pg_create_logical_replication_slot('consumer', 'test_decoding')", "insert into t values ('consumed')", changes)
+	confirmed := old.exec("select confirmed_flush_lsn from pg_replication_slots where slot_name = 'consumer'")
+	for _, m := range c.others(old) {
+		m.awaitValue("select confirmed_flush_lsn from pg_replication_slots where slot_name = 'consumer'", confirmed)
+	}
+	c.healthy().exec("insert into t values ('before')")
+	old.killPostmaster()
+	if got := c.successor(old).exec("insert into t values ('after')", changes); got != "before,after" {
+		t.Errorf("changes after the failover: got %q, want before,after", got)
+	}
+}
+
+func TestAsyncLossIsReportedAndSetAside(t *testing.T) {
+	c := startCluster(t, nil, "--acks", "async")
+	old := c.primary()
+	c.awaitRows("")
+	old.stallReplication()
+	old.exec("insert into t values ('acknowledged')")
+	old.kill()
+	c.successor(old).exec("insert into t values ('new')")
+	old.start()
+	c.awaitRows("new")
+	c.awaitOutput("events --kind possible-loss", "failover with asynchronous replication", "read it with pg_waldump")
+	saved, _ := filepath.Glob(old.path("pg/0/set-aside/*/*"))
+	if len(saved) == 0 {
+		t.Fatal("no WAL was set aside")
+	}
+	if wal, err := os.ReadFile(saved[len(saved)-1]); err != nil || !strings.Contains(string(wal), "acknowledged") {
+		t.Errorf("%s lacks the lost row (error %v)", saved[len(saved)-1], err)
+	}
+}
+
+// A leader that is opened but never promoted leaves a gap in the timelines.
+func TestTimelinesWithGaps(t *testing.T) {
+	c := startCluster(t, nil)
+	old := c.primary()
+	next, third := c.others(old)[0], c.others(old)[1]
+	third.kill()
+	blocker := next.path("pg/0/data/promote")
+	next.byHand("mkdir", blocker) // the promotion fails
+	_, _ = c.try("shard", "transfer", "pg/0", "--to", next.name)
+	c.awaitOutput("shard show pg/0", "cannot lead")
+	c.must(os.RemoveAll(blocker))
+	third.start()
+	p := c.healthy()
+	p.exec("insert into t values ('a')")
+	if history := p.read("pg/0/data/pg_wal/00000002.history"); !strings.Contains(history, "unused timeline") {
+		t.Errorf("the history of timeline 2 is %q, want a placeholder", history)
+	}
+	p.killPostmaster()
+	c.successor(p).exec("insert into t values ('b')")
+	c.awaitRows("a,b")
+}

@@ -1,0 +1,341 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"maps"
+	"net"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+)
+
+func TestSettings(t *testing.T) {
+	c := startCluster(t, nil)
+	reload := func(name string, value any) {
+		t.Helper()
+		hashes := map[string]bool{}
+		for _, m := range c.machines {
+			m.parameters[name] = value
+			out, err := m.agent("reload")
+			c.must(err)
+			hashes[out] = true
+		}
+		if name == "work_mem" && len(hashes) != 1 {
+			t.Errorf("the servers report different settings: %v", hashes)
+		}
+	}
+	p := c.primary()
+	reload("work_mem", "7MB")
+	p.awaitValue("show work_mem", "7MB")
+
+	p.parameters["work_mem"] = "much"
+	_, err := p.agent("reload")
+	c.must(contains(fmt.Sprint(err), `invalid value for parameter "work_mem"`))
+	p.parameters["work_mem"], p.config["pg_hba"] = "8MB", []string{"host all all 127.0.0.0/8 trsut"}
+	_, err = p.agent("reload")
+	c.must(contains(fmt.Sprint(err), `invalid authentication method "trsut"`))
+	p.parameters["work_mem"], p.config["pg_hba"] = "7MB", []string{"host all all 127.0.0.0/8 trust"}
+	p.awaitValue("show work_mem", "7MB")
+
+	_, err = p.query("alter system set synchronous_standby_names = ''")
+	c.must(contains(fmt.Sprint(err), "is managed by Cairn"))
+	p.exec("alter system set lock_timeout = '77s'", "select pg_reload_conf()")
+
+	writer := p.session()
+	reload("max_connections", 120)
+	for _, m := range c.others(p) {
+		m.awaitValue("show max_connections", "120")
+	}
+	_, err = query(writer, "insert into t values ('a')")
+	c.must(err)
+	c.wantRestartsApart(c.others(p))
+	c.awaitOutput("shard show pg/0", "max_connections: applied when the server restarts at its next hand-over")
+	next := c.others(c.healthy())[0]
+	c.transfer(next)
+	p.awaitValue("select current_setting('max_connections') || current_setting('lock_timeout')", "12077s")
+
+	reload("max_connections", 60) // standbys must not go below the primary
+	c.await("the restart of a standby", func() error { return contains(p.read("pg/agent.log"), "--max_connections=120") })
+	c.await("the restart of the other", func() error {
+		third := slices.DeleteFunc(c.others(p), func(m *machine) bool { return m == next })[0]
+		return contains(third.read("pg/agent.log"), "--max_connections=120")
+	})
+	c.healthy()
+	c.transfer(p)
+	p.awaitValue("show max_connections", "60")
+}
+
+// wantRestartsApart checks that one standby streamed again before the other stopped.
+func (c *cluster) wantRestartsApart(standbys []*machine) {
+	c.Helper()
+	c.healthy()
+	restart := regexp.MustCompile(`(?s)(\S+ \S+) \S+ \S+ LOG:  received fast shutdown request.*?\n(\S+ \S+) \S+ \S+ LOG:  started streaming`)
+	a, b := restart.FindStringSubmatch(standbys[0].read("pg/0/server.log")), restart.FindStringSubmatch(standbys[1].read("pg/0/server.log"))
+	if a == nil || b == nil {
+		c.Fatal("a standby has not restarted")
+	} else if a[1] < b[2] && b[1] < a[2] {
+		c.Errorf("the restarts overlap: %s to %s, and %s to %s", a[1], a[2], b[1], b[2])
+	}
+}
+
+func TestAlterSystemIsRevertedWithoutModule(t *testing.T) {
+	c := startCluster(t, withoutModule)
+	p := c.primary()
+	rule := p.exec("show synchronous_standby_names")
+	p.exec("alter system set synchronous_standby_names = ''", "select pg_reload_conf()")
+	c.awaitOutput("shard show pg/0", "reverted ALTER SYSTEM for synchronous_standby_names")
+	p.awaitValue("show synchronous_standby_names", rule)
+}
+
+func TestPausedShardIsLeftAlone(t *testing.T) {
+	c := startCluster(t, nil)
+	p := c.primary()
+	standby := c.others(p)[0]
+	c.pause()
+	standby.byHand("pg_ctl", "stop", "-D", standby.path("pg/0/data"))
+	c.awaitOutput("shard show pg/0", "the shard is paused, so the agent leaves the server alone")
+	if standby.postmaster() != 0 {
+		t.Error("the agent has started the standby")
+	}
+
+	p.byHand("pg_ctl", "restart", "-D", p.path("pg/0/data"), "-l", p.path("pg/0/server.log"), "--no-wait")
+	c.await("a new epoch on the same node", func() error {
+		out, err := p.get("/primary")
+		return errors.Join(err, contains(out, `"timeline":2`))
+	})
+	p.exec("insert into t values ('a')")
+	c.cairn("shard", "resume", "pg/0")
+	c.awaitRows("a")
+}
+
+func (c *cluster) pause() {
+	c.Helper()
+	c.cairn("shard", "pause", "pg/0")
+	for _, m := range c.machines {
+		c.await("the pause", func() error {
+			out, err := m.get("/status")
+			return errors.Join(err, contains(out, `"paused":true`))
+		})
+	}
+}
+
+// The primary has its configuration outside the data directory, as on Debian. One other machine has a standby, and the third nothing.
+func TestAdoptAndRelease(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3)
+	p, standby := c.machines[1], c.machines[2]
+	for _, m := range c.machines {
+		m.config["adopt"] = map[int]string{0: m.ownDir("old") + "/main"}
+	}
+	p.byHand("initdb", "-D", p.path("old/main"), "--auth=trust", "--no-sync")
+	p.byHand("mv", p.path("old/main/postgresql.conf"), p.path("old/main/pg_hba.conf"), p.path("old/main/pg_ident.conf"), p.path("old"))
+	startByHand := func(m *machine) {
+		m.write("old/postgresql.conf", fmt.Sprintf("data_directory = '%[1]s/main'\nhba_file = '%[1]s/pg_hba.conf'\nunix_socket_directories = '%[1]s'\n"+
+			"listen_addresses = '%[2]s'\nport = 6432\nwork_mem = 9MB\n", m.path("old"), m.ip))
+		m.write("old/pg_hba.conf", "local all all peer\nhost all,replication all 127.0.0.0/8 trust\n")
+		m.byHand("pg_ctl", "start", "-D", m.path("old/main"), "-l", m.path("old/log"), "-o", "--config-file="+m.path("old/postgresql.conf"))
+	}
+	startByHand(p)
+	standby.byHand("pg_basebackup", "-D", standby.path("old/main"), "-h", p.ip, "-p", "6432", "--write-recovery-conf", "--checkpoint=fast")
+	startByHand(standby)
+	writer, reader := p.session(), standby.session()
+	_, err := query(writer, "create table t (v text)", "insert into t values ('before')")
+	c.must(err)
+
+	for _, m := range c.machines {
+		m.start()
+	}
+	c.create()
+	if got := c.healthy(); got != p {
+		t.Fatalf("%s leads, want the running primary on %s", got.name, p.name)
+	}
+	c.awaitOutput("shard show pg/0", p.name+": without the module", "applied when the server restarts after the first hand-over")
+	_, err = query(writer, "insert into t values ('adopted')")
+	c.must(err)
+	_, err = query(reader, "select")
+	c.must(err)
+	c.machines[0].awaitValue("show work_mem", "9MB")
+
+	c.transfer(standby)
+	c.await("the end of all warnings", func() error {
+		if out := c.cairn("shard", "show", "pg/0"); strings.Contains(out, "warning") {
+			return errors.New(out)
+		}
+		return nil
+	})
+	c.awaitRows("adopted,before")
+
+	_, err = standby.agent("release")
+	c.must(contains(fmt.Sprint(err), "is not paused"))
+	c.pause()
+	writer = standby.session()
+	for _, m := range c.machines {
+		_, err := m.agent("release")
+		c.must(err)
+	}
+	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	for _, m := range c.machines {
+		m.stopCairn(syscall.SIGTERM)
+		_, err := m.agent("stop")
+		c.must(err)
+	}
+	_, err = query(writer, "insert into t values ('released')")
+	c.must(err)
+	for _, m := range c.machines {
+		m.awaitValue("select count(*) from t", "3")
+	}
+}
+
+// Each mistake is made on the same standby in turn, and corrected.
+func TestBadInputIsNamedAndLeftAlone(t *testing.T) {
+	c := startCluster(t, nil)
+	m := c.others(c.primary())[0]
+	data, saved := m.path("pg/0/data"), m.path("pg/saved")
+	mistake := func(want string, make, correct func()) {
+		t.Helper()
+		m.kill()
+		make()
+		m.start()
+		c.awaitOutput("shard show pg/0", want)
+		if m.check("/health") == nil {
+			t.Errorf("%s: the copy is shown as healthy", want)
+		}
+		m.kill()
+		correct()
+	}
+	var l net.Listener
+	mistake("address already in use", func() {
+		var err error
+		l, err = net.Listen("tcp", m.ip+":6432")
+		c.must(err)
+	}, func() { l.Close() })
+	mistake("password_file must have the same content on all nodes", func() { m.write("password", "wrong") }, func() { m.write("password", password) })
+	version := m.read("pg/0/data/PG_VERSION")
+	mistake("has data of PostgreSQL 14", func() { m.write("pg/0/data/PG_VERSION", "14\n") }, func() { m.write("pg/0/data/PG_VERSION", version) })
+	var control string
+	mistake("belongs to another cluster", func() {
+		c.must(os.Rename(data, saved))
+		m.byHand("initdb", "-D", data, "--no-sync")
+		control = m.read("pg/0/data/global/pg_control") + m.read("pg/0/data/postgresql.auto.conf")
+	}, func() {
+		if m.read("pg/0/data/global/pg_control")+m.read("pg/0/data/postgresql.auto.conf") != control {
+			t.Error("the agent has changed the data of another cluster")
+		}
+		c.must(errors.Join(os.RemoveAll(data), os.Rename(saved, data)))
+	})
+	m.start()
+	c.healthy()
+
+	m.byHand("pg_ctl", "promote", "-D", data, "--no-wait")
+	c.awaitOutput("shard show pg/0", "was promoted by hand")
+	c.must(os.Rename(data, saved))
+	c.primary().exec("insert into t values ('a')")
+	c.awaitRows("a")
+}
+
+var instances = flag.Int("instances", 5, "number of shards in TestInstancesStayBalanced")
+
+func TestInstancesStayBalanced(t *testing.T) {
+	c := newCluster(t, 5)
+	for _, m := range c.machines {
+		m.start()
+	}
+	c.await("five nodes", func() error {
+		if out, err := c.try("node", "ls"); strings.Count(out, "active") != 5 {
+			return errors.Join(err, errors.New(out))
+		}
+		return nil
+	})
+	c.create("--shards", fmt.Sprint(*instances))
+	rows := 0
+	step := func(name string, leading, holding []*machine) {
+		t.Helper()
+		start := time.Now()
+		c.await("balance "+name, func() error { return c.checkBalance(name, leading, holding) })
+		rows++
+		for shard := range *instances {
+			c.writeAndCount(shard, rows)
+		}
+		t.Logf("%s: took %s", name, time.Since(start).Round(time.Second))
+	}
+	step("at first", c.machines, c.machines)
+
+	m := c.machines[4]
+	c.cairn("node", "drain", m.name, "--wait")
+	step("after the drain", c.others(m), c.machines)
+	m.stopCairn(syscall.SIGTERM)
+	_, err := m.agent("stop")
+	c.must(err)
+	m.start()
+	c.cairn("node", "uncordon", m.name)
+	step("after the restart", c.machines, c.machines)
+
+	c.add().start()
+	c.await("the new node", func() error {
+		out, err := c.try("shard-group", "show", "pg")
+		return errors.Join(err, contains(out, "db6"))
+	})
+	c.await("the decommission", func() error { _, err := c.try("node", "decommission", m.name, "--wait"); return err })
+	step("after the replacement", c.others(m), c.others(m))
+	for shard := range *instances {
+		if m.read(fmt.Sprintf("pg/%d/data/PG_VERSION", shard)) != "" {
+			t.Errorf("the removed node still has shard %d", shard)
+		}
+	}
+}
+
+// checkBalance requires all copies to be healthy, and each machine to be within one of its share of primaries, and within two of its share of copies.
+func (c *cluster) checkBalance(name string, leading, holding []*machine) error {
+	primaries, copies, all := map[string]int{}, map[string]int{}, 0
+	for _, m := range holding {
+		out, _ := m.get("/status")
+		primaries[m.name] = strings.Count(out, `"primary"`)
+		copies[m.name] = primaries[m.name] + strings.Count(out, `"standby"`)
+		all += copies[m.name]
+	}
+	near := func(n, total, machines, tolerance int) bool {
+		return n >= total/machines-tolerance && n <= (total+machines-1)/machines+tolerance
+	}
+	led := 0
+	for _, m := range leading {
+		if led += primaries[m.name]; !near(primaries[m.name], *instances, len(leading), 1) {
+			return fmt.Errorf("primaries: %v", primaries)
+		}
+	}
+	if led != *instances || all != 3**instances || slices.ContainsFunc(slices.Collect(maps.Values(copies)), func(n int) bool { return !near(n, all, len(holding), 2) }) {
+		return fmt.Errorf("primaries: %v, healthy copies: %v", primaries, copies)
+	}
+	c.Logf("%s: primaries %v, copies %v", name, primaries, copies)
+	return nil
+}
+
+// writeAndCount adds the row n to a shard, and checks that it has all earlier ones.
+func (c *cluster) writeAndCount(shard, n int) {
+	c.Helper()
+	var got string
+	c.await("a write", func() error {
+		errs := []error{errors.New("no primary")}
+		for _, m := range c.machines {
+			conn, err := m.dial(shard)
+			if err == nil {
+				got, err = query(conn, "create table if not exists t (n int primary key)", fmt.Sprintf("insert into t values (%d) on conflict do nothing", n), "select count(*) from t")
+				_ = conn.Close(c.Context())
+			}
+			if errs = append(errs, err); err == nil {
+				return nil
+			}
+		}
+		return errors.Join(errs...)
+	})
+	if got != fmt.Sprint(n) {
+		c.Errorf("shard %d has %s rows, want %d", shard, got, n)
+	}
+}

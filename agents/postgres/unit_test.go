@@ -1,0 +1,127 @@
+package postgres
+
+import (
+	"fmt"
+	"math/bits"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Any standbys that satisfy the rule are, with the leader, a majority of both halves. With one standby fewer, some are not.
+func TestQuorumRuleIsTheSmallestSafeOne(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		c := shard.Copy{Replica: 0, Epoch: 7}
+		kinds := []shard.Member{{Voter: true}, {Voter: true, Joining: true}, {Voter: true, Leaving: true}, {}}
+		c.Members = append(c.Members, rapid.SampledFrom(kinds[:3]).Draw(t, "leader"))
+		c.Members = append(c.Members, rapid.SliceOfN(rapid.SampledFrom(kinds), 0, 6).Draw(t, "others")...)
+		if !slices.Contains(c.Members, kinds[0]) {
+			c.Members = append(c.Members, kinds[0]) // neither half is empty
+		}
+		rule, named, n := "", uint(0), 0
+		for i := range c.Members {
+			c.Members[i].Replica = uint64(i)
+		}
+		rule = quorumRule(c)
+		_, _ = fmt.Sscanf(rule, "ANY %d", &n) // an empty rule asks for none
+		for i := range c.Members {
+			if strings.Contains(rule, voterName(uint64(i), c.Epoch)) {
+				named |= 1 << i
+			}
+		}
+		smallerIsSafe := n > 0
+		for acks := range uint(1) << len(c.Members) {
+			committed := c.Committed(func(m shard.Member) uint64 { return uint64((acks | 1) >> m.Replica & 1) }) == 1
+			switch count := bits.OnesCount(acks & named); {
+			case count >= n && !committed:
+				t.Fatalf("%s is satisfied by the replicas %b, which are no quorum", rule, acks)
+			case count == n-1 && !committed:
+				smallerIsSafe = false
+			}
+		}
+		if smallerIsSafe {
+			t.Fatalf("%s asks for more standbys than it needs", rule)
+		}
+	})
+}
+
+func TestFork(t *testing.T) {
+	const history = "1\t0/3000060\tno recovery target specified\n\n# comment\n4\t1/A0\tno recovery target specified\n"
+	for timeline, want := range map[shard.Epoch]uint64{1: 0x3000060, 2: 0, 4: 1<<32 | 0xA0, 6: ^uint64(0), 7: 0} {
+		if got := fork(history, 6, timeline); got != want {
+			t.Errorf("timeline %d: got %X, want %X", timeline, got, want)
+		}
+	}
+}
+
+func TestTrimHistoriesKeepsThoseBelowTheNewestWAL(t *testing.T) {
+	s := server{data: t.TempDir()}
+	files := map[string]string{
+		"00000002.history": placeholder, "00000003.history": "1\t0/10\n", "000000030000000000000001": "",
+		"00000004.history": "3\t0/20\n", "00000005.history": placeholder, "000000050000000000000001": "",
+	}
+	if err := os.Mkdir(s.path("pg_wal"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	for name, content := range files {
+		if err := os.WriteFile(s.path("pg_wal", name), []byte(content), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := s.trimHistories(); err != nil {
+		t.Fatal(err)
+	}
+	if got := s.walFiles("*.history"); len(got) != 2 || filepath.Base(got[1]) != "00000003.history" {
+		t.Errorf("got %v, want the histories of timelines 2 and 3", got)
+	}
+}
+
+func TestMergeParametersKeepsOnlyForeignEntries(t *testing.T) {
+	got, _ := mergeParameters("# comment\nWork_Mem = '1MB'\nlock_timeout = '3s'\nport = '1'\ncairn.managed = 'cairn.managed,work_mem'\n", map[string]string{"port": `it's`})
+	if _, got, _ = strings.Cut(got, "\n"); got != "lock_timeout = '3s'\nport = 'it''s'\n" {
+		t.Errorf("got %q", got)
+	}
+}
+
+const validConfig = "directory: pg\nlisten: db1:5432\npassword_file: password\nbin_dir: /opt/pg\n"
+
+func TestConfigErrorsNameTheKey(t *testing.T) {
+	for config, want := range map[string]string{
+		validConfig:                  "",
+		"":                           "password_file: required",
+		validConfig + "lisen: x":     "field lisen not found",
+		"listen: 0.0.0.0:5432":       "at which other nodes reach this one",
+		"listen: db1:http":           "listen:",
+		"unresponsive_after: 10ms":   "less than 1s",
+		"adopt: {0: ''}":             "needs a data directory",
+		"parameters: {Port: 1}":      "Port is set by the agent",
+		"parameters: {include: x}":   "is not a name",
+		"parameters: {a: \"1\\n2\"}": "on one line",
+	} {
+		if _, err := parseConfig([]byte(config), "/etc"); (err == nil) != (want == "") || !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%q: got error %v, want %q", config, err, want)
+		}
+	}
+}
+
+// FuzzConfig: the parameters of a valid configuration are read back as they were written.
+func FuzzConfig(f *testing.F) {
+	f.Add(`parameters: {work_mem: 4MB, archive_command: 'cp "%p" ''a b'' \ # x'}`)
+	f.Fuzz(func(t *testing.T, rest string) {
+		c, err := parseConfig([]byte(validConfig+rest), "/etc")
+		if err != nil {
+			return
+		}
+		for name, value := range c.Parameters {
+			if _, found := mergeParameters(formatParameters(map[string]string{name: value}), nil); len(found) != 1 || found[strings.ToLower(name)] != quote(value) {
+				t.Errorf("%s = %q: got %v", name, value, found)
+			}
+		}
+	})
+}
