@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -231,7 +232,9 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 	}
 	s.rewinds, s.stuckSince = s.rewinds+1, time.Time{}
 	files := readFiles(s.server)
-	_, err = s.server.run(ctx, "pg_rewind", "--target-pgdata", s.server.data, "--source-server", s.toolConninfo(), "--no-ensure-shutdown")
+	if err = s.checkpointOwnTimeline(ctx, at.Epoch); err == nil {
+		_, err = s.server.run(ctx, "pg_rewind", "--target-pgdata", s.server.data, "--source-server", s.toolConninfo(), "--no-ensure-shutdown")
+	}
 	s.forgetWritten()
 	if err := errors.Join(err, writeFiles(s.server, files), s.fetchConfig(ctx, s.server), s.server.markStandby()); err != nil {
 		s.warn(aboutProblem, "the rewind failed, so the copy is cloned: %v", err)
@@ -247,6 +250,21 @@ func checkpointAfterPromotion(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	_, err := conn.Exec(ctx, "checkpoint")
+	return err
+}
+
+// checkpointOwnTimeline makes the control file of a stopped standby name the timeline that it has replayed. If the primary of that timeline died before its
+// first checkpoint, pg_rewind would look for the fork on an earlier one, and fail. A standby cannot write a checkpoint, but a crash recovery does.
+func (in *instance) checkpointOwnTimeline(ctx context.Context, timeline shard.Epoch) error {
+	control, err := in.server.controlData(ctx)
+	if err != nil || control["Latest checkpoint's TimeLineID"] == fmt.Sprint(timeline) {
+		return err
+	}
+	if err := os.Remove(in.server.path("standby.signal")); err != nil {
+		return err
+	}
+	// The checkpoint must keep the WAL since the fork.
+	_, err = in.server.run(ctx, "postgres", slices.Concat([]string{"--single", "-D", in.server.data, "--wal_keep_size=1TB"}, in.configOption(), []string{"template1"})...)
 	return err
 }
 
