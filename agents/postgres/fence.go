@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"strconv"
 	"syscall"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -62,11 +63,12 @@ func (in *instance) killPrimary(ctx context.Context) error {
 	}
 	if in.server.running() {
 		in.log.Info("killing the primary", "reason", "its epoch has ended")
+		in.killed = true
 	}
 	if err := in.server.kill(ctx); err != nil {
 		return err
 	}
-	in.lastStart = in.lastStart.Add(-startInterval)
+	in.lastStart = time.Time{}
 	if in.server.systemID() == in.state.Load().SystemID {
 		if err := in.server.markStandby(); err != nil {
 			return err

@@ -39,7 +39,7 @@ type instance struct {
 
 	// Used by the task, and by calls that have stopped it.
 	lastStart    time.Time
-	rewinds      int      // since the copy last streamed
+	killed       bool     // the agent has killed the server, so it starts it again even if the shard is paused
 	missingSlots []string // logical slots of the primary that this standby lacks
 
 	state   atomic.Pointer[state]
@@ -226,7 +226,7 @@ func (in *instance) ensureRunning(ctx context.Context) error {
 
 // prepareStart checks a stopped server, and returns its control data.
 func (in *instance) prepareStart(ctx context.Context) (control map[string]string, err error) {
-	if in.state.Load().Paused {
+	if in.state.Load().Paused && !in.killed {
 		return nil, errPaused
 	}
 	if err := in.checkVersion(); err != nil {
@@ -297,7 +297,7 @@ func (in *instance) configOption() []string {
 // start follows prepareStart.
 func (in *instance) start(ctx context.Context, options ...string) error {
 	in.log.Info("starting the server", "options", options)
-	in.lastStart = time.Now()
+	in.lastStart, in.killed = time.Now(), false
 	if err := in.server.start(ctx, append(in.configOption(), options...)); err != nil {
 		return refusal{err}
 	}

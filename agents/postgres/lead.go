@@ -20,7 +20,7 @@ func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
 	if p := in.primary.Load(); p != nil && p.epoch == c.Epoch { // a hand-over was cancelled before it reached the agent
 		return p.confirm(ctx, c)
 	}
-	if in.task != nil && in.task.epoch == c.Epoch || in.state.Load().Attached == c.Epoch {
+	if in.state.Load().Attached == c.Epoch {
 		return fmt.Errorf("the server has stopped during epoch %d", c.Epoch)
 	}
 	start := time.Now()
@@ -234,10 +234,10 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 		return err
 	}
 	// Each WAL sender releases commits by its own copy of the rule. One that has sent the barrier has reloaded.
-	patience := time.Now().Add(confirmPatience)
+	patience, named := time.Now().Add(confirmPatience), strings.FieldsFunc(p.rule, func(r rune) bool { return strings.ContainsRune("(, )", r) })
 	err = poll(ctx, func() (bool, error) {
 		senders, err := querySenders(ctx, conn)
-		behind := slices.DeleteFunc(senders, func(s sender) bool { return s.Flushed >= lsn || !strings.Contains(p.rule, s.Name) || s.Name == "" })
+		behind := slices.DeleteFunc(senders, func(s sender) bool { return s.Flushed >= lsn || !slices.Contains(named, s.Name) })
 		for _, s := range behind {
 			if time.Now().After(patience) {
 				_ = syscall.Kill(s.PID, syscall.SIGTERM) // it may have exited

@@ -160,7 +160,7 @@ func TestAdoptAndRelease(t *testing.T) {
 	c.awaitOutput("shard show pg/0", p.name+": without the module", "applied when the server restarts after the first hand-over")
 	_, err = query(writer, "insert into t values ('adopted')")
 	c.must(err)
-	_, err = query(reader, "select")
+	_, err = query(reader, "select 1")
 	c.must(err)
 	c.machines[0].awaitValue("show work_mem", "9MB")
 

@@ -85,6 +85,7 @@ func (p *primary) monitor(ctx context.Context) error {
 	local := session{open: func(ctx context.Context) (*pgx.Conn, error) { return p.in.connect(ctx) }}
 	defer local.close()
 	var upkept time.Time
+	postmaster := p.in.server.readPIDFile().pid
 	for answered, limit := time.Now(), p.in.agent.cfg.UnresponsiveAfter; ctx.Err() == nil; {
 		attempt, cancel := context.WithDeadline(ctx, answered.Add(limit))
 		conn, err := local.get(attempt)
@@ -104,6 +105,8 @@ func (p *primary) monitor(ctx context.Context) error {
 			cancel()
 		case !p.in.server.running():
 			return p.in.server.exitError()
+		case p.in.server.readPIDFile().pid != postmaster:
+			return errors.New("the server was restarted by hand")
 		case time.Since(answered) >= limit:
 			return fmt.Errorf("the primary was stopped because it did not answer for %s: %w", limit, err)
 		default:

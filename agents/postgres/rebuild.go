@@ -79,7 +79,7 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 	if err := s.install(next, recovering); err != nil {
 		return refusal{err}
 	}
-	s.rewinds, s.stuckSince = 0, time.Time{}
+	s.stuckSince = time.Time{}
 	return progress("starting the clone")
 }
 
@@ -169,7 +169,7 @@ func (in *instance) install(next server, p phase) error {
 		return err
 	}
 	in.forgetWritten()
-	return in.update(func(s *state) { s.Phase, s.SystemID, s.Attached = p, id, 0 })
+	return in.update(func(s *state) { s.Phase, s.SystemID, s.Attached, s.Rewinds = p, id, 0, 0 })
 }
 
 func (in *instance) removeOldData() error { return os.RemoveAll(in.server.data + oldSuffix) }
@@ -207,7 +207,7 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 		return fmt.Errorf("the copy is on timeline %d, and the leader on the earlier timeline %d", at.Epoch, s.source.Timeline)
 	case s.state.Load().Paused:
 		return errPaused
-	case s.rewinds >= maxRewinds:
+	case s.state.Load().Rewinds >= maxRewinds:
 		return s.clone(ctx, "rewinds have not helped")
 	}
 	s.log.Info("rewinding", "timeline", at.Epoch, "lsn", formatLSN(at.Offset), "leader_timeline", s.source.Timeline)
@@ -225,12 +225,12 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 		if s.Phase == whole {
 			s.Floor = at
 		}
-		s.Phase = partial
+		s.Phase, s.Rewinds = partial, s.Rewinds+1
 	})
 	if err != nil {
 		return refusal{err}
 	}
-	s.rewinds, s.stuckSince = s.rewinds+1, time.Time{}
+	s.stuckSince = time.Time{}
 	files := readFiles(s.server)
 	if err = s.checkpointOwnTimeline(ctx, at.Epoch); err == nil {
 		_, err = s.server.run(ctx, "pg_rewind", "--target-pgdata", s.server.data, "--source-server", s.toolConninfo(), "--no-ensure-shutdown")

@@ -65,16 +65,18 @@ func (in *instance) follow(ctx context.Context, c shard.Copy) error {
 func (s *standby) run(ctx context.Context) error {
 	defer s.local.close()
 	defer s.leader.close()
-	for since := time.Now(); ; {
+	for since, previous := time.Now(), progress(""); ; {
 		err := s.step(ctx)
-		_, refused := errors.AsType[refusal](err)
-		if refused || ctx.Err() != nil {
+		if _, refused := errors.AsType[refusal](err); refused || ctx.Err() != nil {
 			return err
 		}
-		interval := tick
+		if current, _ := errors.AsType[progress](err); err == nil || current != previous {
+			since, previous = time.Now(), current
+		}
+		interval := pollInterval(since)
 		if err == nil {
-			since = time.Now()
-		} else if interval = pollInterval(since); time.Since(since) > stuckAfter {
+			interval = tick
+		} else if time.Since(since) > stuckAfter {
 			s.warn(aboutProblem, "not streaming from %s: %v", s.copy.Leader.Endpoint, err)
 		}
 		if err := wait(ctx, interval); err != nil {
@@ -134,7 +136,7 @@ func (s *standby) runServer(ctx context.Context, st *state) error {
 			return refusal{err}
 		}
 	}
-	if st.Phase == recovering && s.rewinds > 0 && !s.lastStart.IsZero() && !s.server.running() {
+	if st.Rewinds > 0 && !s.lastStart.IsZero() && !s.server.running() {
 		s.log.Warn("the server has failed after a rewind", "error", s.server.exitError())
 		return errors.Join(progress("cloning"), s.update(func(s *state) { s.Phase = partial }))
 	}
@@ -235,8 +237,8 @@ func (s *standby) diagnose(ctx context.Context) error {
 	}
 	at, err := s.localPosition(ctx)
 	switch {
-	case err != nil && s.rewinds > 0 && s.rewoundWALIsGone(ctx):
-		return s.clone(ctx, "the leader no longer has the WAL that completes the rewind")
+	case err != nil && s.state.Load().Rewinds > 0 && s.cannotCompleteRewind(ctx):
+		return s.clone(ctx, "the leader does not have the WAL that completes the rewind")
 	case err != nil:
 		return err
 	case s.diverged(at):
@@ -250,10 +252,12 @@ func (s *standby) diagnose(ctx context.Context) error {
 	return fmt.Errorf("the WAL receiver does not connect: see %s", s.server.log)
 }
 
-// rewoundWALIsGone reports whether a server that accepts no connections yet can never become consistent.
-func (s *standby) rewoundWALIsGone(ctx context.Context) bool {
+// cannotCompleteRewind reports whether a server that accepts no connections yet can never become consistent. It may have been rewound to an earlier leader.
+func (s *standby) cannotCompleteRewind(ctx context.Context) bool {
 	control, err := s.server.controlData(ctx)
-	return err == nil && s.leaderLacks(ctx, parseLSN(control["Minimum recovery ending location"]))
+	needed := shard.Position{Offset: parseLSN(control["Minimum recovery ending location"])}
+	_, scanErr := fmt.Sscan(control["Min recovery ending loc's timeline"], &needed.Epoch)
+	return err == nil && scanErr == nil && (s.diverged(needed) || s.leaderLacks(ctx, needed.Offset))
 }
 
 // leaderLacks reports whether the leader has removed the WAL that follows an LSN.
@@ -282,9 +286,8 @@ func (s *standby) onStreaming(ctx context.Context) error {
 		}
 		s.log.Info("the copy is complete")
 		defer s.copy.Notify()
-		return errors.Join(progress("connecting"), s.update(func(s *state) { s.Phase, s.Floor = whole, shard.Position{} }), s.removeOldData())
+		return errors.Join(progress("connecting"), s.update(func(s *state) { s.Phase, s.Floor, s.Rewinds = whole, shard.Position{}, 0 }), s.removeOldData())
 	}
-	s.rewinds = 0
 	s.warn(aboutProblem, "")
 	if s.state.Load().Unverified {
 		if err := errors.Join(s.update(func(s *state) { s.Unverified = false }), s.reconfigure()); err != nil {
