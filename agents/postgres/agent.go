@@ -186,10 +186,10 @@ func (a *Agent) Drop(ctx context.Context, id shard.ID) error {
 	return in.do(ctx, func() error { return in.drop(ctx) })
 }
 
-// Status implements shard.Storage. It answers from memory.
+// Status implements shard.Storage.
 func (a *Agent) Status(_ context.Context, ids ...shard.ID) (all []shard.Status, _ error) {
 	for _, in := range a.all() {
-		if st := in.status(); (len(ids) == 0 || slices.Contains(ids, in.id)) && (!st.Held.Missing || st.Failure != "" || len(st.Followers) > 0) {
+		if st := in.status(); (len(ids) == 0 || slices.Contains(ids, in.id)) && (!st.Held.Missing || len(st.Warnings)+len(st.Followers) > 0) {
 			all = append(all, st)
 		}
 	}

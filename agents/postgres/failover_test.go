@@ -256,8 +256,9 @@ func TestDeletedCopyIsCloned(t *testing.T) {
 	standby.kill()
 	c.must(os.RemoveAll(standby.path("pg/0/data")))
 	standby.start()
-	c.awaitOutput("events --kind copy-lost", standby.name)
 	c.awaitRows("a")
+	standby.wantLog("the copy is lost", 1) // an empty one would vote as if it had acknowledged nothing
+	c.awaitOutput("events --kind copy-lost", standby.name)
 }
 
 func TestLogicalSlotSurvivesFailover(t *testing.T) {
@@ -300,14 +301,16 @@ func TestAsyncLossIsReportedAndSetAside(t *testing.T) {
 func TestTimelinesWithGaps(t *testing.T) {
 	c := startCluster(t, nil)
 	old := c.primary()
-	next, third := c.others(old)[0], c.others(old)[1]
-	third.kill()
-	blocker := next.path("pg/0/data/promote")
-	next.byHand("mkdir", blocker) // the promotion fails
-	_, _ = c.try("shard", "transfer", "pg/0", "--to", next.name)
-	c.awaitOutput("shard show pg/0", "cannot lead")
-	c.must(os.RemoveAll(blocker))
-	third.start()
+	c.awaitRows("")
+	for _, m := range c.others(old) {
+		m.signal("postgres: startup", syscall.SIGSTOP) // a promotion hangs
+	}
+	old.kill()
+	c.awaitOutput("events --kind leader-changed", "failover from "+old.name)
+	for _, m := range c.others(old) {
+		m.signal("postgres: ", syscall.SIGKILL)
+	}
+	old.start()
 	p := c.healthy()
 	p.exec("insert into t values ('a')")
 	if history := p.read("pg/0/data/pg_wal/00000002.history"); !strings.Contains(history, "unused timeline") {

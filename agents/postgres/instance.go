@@ -182,19 +182,19 @@ func (in *instance) measure(ctx context.Context) {
 	}
 }
 
-// checkData verifies that the data directory is the one that the state describes. If it has disappeared, the copy becomes absent.
+// checkData verifies that the data directory is the one that the state describes. If it has disappeared, the copy is lost.
 func (in *instance) checkData(ctx context.Context) error {
 	switch st := in.state.Load(); {
 	case st.Phase == absent && !in.adopts && !isEmpty(in.server.data):
 		return refuse("%s contains data that this agent has not created: move it away, or list it under adopt", in.server.data)
 	case !st.hasData():
 		return nil
-	case !exists(in.server.path("PG_VERSION")):
+	case in.dataIsGone():
 		in.log.Error("the data directory has disappeared", "path", in.server.data)
 		if err := in.server.kill(ctx); err != nil {
 			return err
 		}
-		return in.update(func(s *state) { *s = state{Epoch: s.Epoch, Paused: s.Paused} })
+		return in.update(func(s *state) { *s = state{Phase: lost, Epoch: s.Epoch, Paused: s.Paused} })
 	case in.server.systemID() != st.SystemID:
 		return refuse("%s belongs to another cluster (system identifier %d, not %d): move it away", in.server.data, in.server.systemID(), st.SystemID)
 	case !st.Primary && !exists(in.server.path("standby.signal")):
@@ -203,6 +203,10 @@ func (in *instance) checkData(ctx context.Context) error {
 			in.server.stop(ctx))
 	}
 	return nil
+}
+
+func (in *instance) dataIsGone() bool {
+	return in.state.Load().hasData() && !exists(in.server.path("PG_VERSION"))
 }
 
 // ensureRunning starts the server as a standby, unless it runs.
@@ -375,11 +379,11 @@ func (in *instance) warn(t topic, format string, args ...any) {
 }
 
 func (in *instance) status() shard.Status {
-	s := in.state.Load()
+	s, gone := in.state.Load(), in.dataIsGone()
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	st := in.observed.Status
-	st.ID, st.Held.Whole, st.Held.Missing = in.id, s.Phase == whole, s.Phase == absent
+	st.ID, st.Held.Whole, st.Held.Missing = in.id, s.Phase == whole, s.Phase == absent || s.Phase == lost || gone
 	for _, t := range slices.Sorted(maps.Keys(in.warnings)) {
 		st.Warnings = append(st.Warnings, in.warnings[t])
 	}

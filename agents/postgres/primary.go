@@ -195,6 +195,7 @@ func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restart
 
 // pendingRestart returns the parameters that would change if the server restarted as a primary.
 func pendingRestart(ctx context.Context, conn *pgx.Conn) (names []string, err error) {
-	err = conn.QueryRow(ctx, "select array_agg(name order by name) from pg_settings where pending_restart or source = 'command line' and name like 'max\\_%'").Scan(&names)
+	err = conn.QueryRow(ctx, `
+		select array_agg(name order by name) from pg_settings where case when source = 'command line' then name like 'max\_%' else pending_restart end`).Scan(&names)
 	return names, err
 }

@@ -87,13 +87,13 @@ func (s *standby) run(ctx context.Context) error {
 
 // step returns nil if the copy is whole and streams from the leader.
 func (s *standby) step(ctx context.Context) error {
+	if s.dataIsGone() {
+		return refuse("the data directory %s has disappeared", s.server.data)
+	}
 	if err := s.checkData(ctx); err != nil {
 		return err
 	}
 	st := s.state.Load()
-	if st.Phase == absent {
-		return refuse("the data directory %s has disappeared", s.server.data)
-	}
 	if st.hasData() {
 		if err := s.runServer(ctx, st); err != nil {
 			return err
@@ -318,7 +318,8 @@ func (s *standby) upkeep(task context.Context) error {
 	// A server pauses its replay if the primary has raised a limit above its own. When resumed, it exits, and standbyOptions raises the limit.
 	var pending bool
 	if err := local.QueryRow(ctx, `
-		select exists (select from pg_settings where pending_restart), case when pg_is_wal_replay_paused() then pg_wal_replay_resume() end`).Scan(&pending, nil); err != nil {
+		select exists (select from pg_settings where pending_restart and source <> 'command line'),
+		       case when pg_is_wal_replay_paused() then pg_wal_replay_resume() end`).Scan(&pending, nil); err != nil {
 		return err
 	}
 	leader, err := s.leader.get(ctx)
