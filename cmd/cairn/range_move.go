@@ -26,7 +26,7 @@ func (s subject) adapt(c *cobra.Command, e env) func(context.Context, clusterpb.
 	switch {
 	case s == shardSubject:
 		words := strings.NewReplacer("--range r104", "orders/112", "r104", "orders/112", "range", "shard", "keyspace", "group", "replicas", "copies", "replica", "copy",
-			"n1", "db1", "n2", "db2", "n4", "db4")
+			"n1", "db1", "n2", "db2", "n4", "db4", "Requests are not interrupted.", "Requests pause while the leader changes, and a database may end its sessions.")
 		c.Use, c.Short, c.Long, c.Example = c.Name()+" SHARD", words.Replace(c.Short), words.Replace(c.Long), words.Replace(c.Example)
 		c.Args, resolve = cobra.ExactArgs(1), resolveShard
 		completeArgs(c, e, listShards)
@@ -100,6 +100,11 @@ transfer it again later, to balance leaders or because of a leader preference (c
 		resp, err := cl.TransferRange(ctx, &clusterpb.TransferRangeRequest{RangeId: r, ToNode: n, DryRun: *dry})
 		if err != nil {
 			return err
+		}
+		if s == shardSubject && !*dry {
+			if err := awaitLeader(ctx, cl, args[0]); err != nil {
+				return err
+			}
 		}
 		verb := "transferred"
 		if *dry {

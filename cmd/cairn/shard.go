@@ -39,7 +39,7 @@ func newShardGroupCreate(e env) *cobra.Command {
 is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 		Example: `  cairn shard-group create orders --shards 256
   cairn shard-group create orders --shards 256 --replicas 5 --constraint +region=eu:3 --leaders ~zone=a
-  cairn shard-group create pg --storage postgres`,
+  cairn shard-group create pg --storage postgres --wait`,
 		Args: cobra.ExactArgs(1),
 	}
 	shards := c.Flags().Uint32("shards", 0, "number of shards, 1 to 100000 (required without --storage)")
@@ -51,6 +51,7 @@ is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 	completeValues(c, "election", "cairn", "database")
 	constraints := c.Flags().StringSlice("constraint", nil, "`CONSTRAINT` for the nodes of the copies, such as +region=eu:2 (see cairn policy set --help)")
 	leaders := c.Flags().StringSlice("leaders", nil, "`PREFERENCE` for the nodes of the leaders, such as +zone=a")
+	wait := c.Flags().Bool("wait", false, "return only when every shard serves clients")
 	dry := dryRunFlag(c)
 	c.MarkFlagsOneRequired("shards", "storage")
 	c.MarkFlagsMutuallyExclusive("election", "storage")
@@ -92,6 +93,11 @@ is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 		}
 		if *dry {
 			return out.value(map[string]any{"name": args[0], "shards": *shards, "dry_run": true}, "would create shard group %s with %s\n", args[0], plural(int(*shards), "shard", "shards"))
+		}
+		if *wait {
+			if err := awaitLeaders(ctx, e, cl, args[0]); err != nil {
+				return err
+			}
 		}
 		return out.shardGroups([]*metapb.KeyspaceRecord{resp.Keyspace})
 	})

@@ -93,7 +93,7 @@ func (s *Shards) run(c *localCopy) {
 		done, err := s.step(c)
 		c.mu.Lock()
 		if c.waiting = ""; err != nil {
-			c.waiting = err.Error()
+			c.waiting = reasonOf(err)
 		}
 		done = done && err == nil && len(c.woken) == 0
 		c.running = !done
