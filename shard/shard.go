@@ -16,7 +16,8 @@
 // In a group that was created with --election database, Cairn places the members and publishes the leader that the database reports in Status.Leader. It never
 // calls Fence or Lead. It calls Follow on every member whenever the shard changes: at Epoch 0 the members form a new shard, and later they join the existing
 // one. It calls Confirm on the leader to change the database's configuration, and Yield to transfer the leadership. Drop may reach a removed member
-// before Confirm reaches the leader, and must fail for as long as the other members have no quorum without it.
+// before Confirm reaches the leader, and must fail for as long as the other members have no quorum without it. If the group is dropped, all members get Drop
+// without a Confirm, so the last ones must not wait for a quorum. agents/etcd shows how.
 package shard
 
 import (
@@ -52,6 +53,7 @@ type Member struct {
 // Copy tells the local copy of a shard what to do.
 type Copy struct {
 	Group   string
+	GroupID uint64 // differs if the group is created again under the same name, while other nodes may still run its old copies
 	ID      ID
 	Replica uint64 // of the local copy
 	Epoch   Epoch

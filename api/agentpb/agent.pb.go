@@ -482,6 +482,7 @@ type Copy struct {
 	Generation    uint64                 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`
 	Lost          bool                   `protobuf:"varint,9,opt,name=lost,proto3" json:"lost,omitempty"`
 	Async         bool                   `protobuf:"varint,10,opt,name=async,proto3" json:"async,omitempty"`
+	GroupId       uint64                 `protobuf:"varint,11,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -584,6 +585,13 @@ func (x *Copy) GetAsync() bool {
 		return x.Async
 	}
 	return false
+}
+
+func (x *Copy) GetGroupId() uint64 {
+	if x != nil {
+		return x.GroupId
+	}
+	return 0
 }
 
 type Held struct {
@@ -1922,7 +1930,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\bendpoint\x18\x03 \x01(\tR\bendpoint\x12\x14\n" +
 	"\x05voter\x18\x04 \x01(\bR\x05voter\x12\x18\n" +
 	"\ajoining\x18\x05 \x01(\bR\ajoining\x12\x18\n" +
-	"\aleaving\x18\x06 \x01(\bR\aleaving\"\xa8\x02\n" +
+	"\aleaving\x18\x06 \x01(\bR\aleaving\"\xc3\x02\n" +
 	"\x04Copy\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x14\n" +
 	"\x05shard\x18\x02 \x01(\rR\x05shard\x12\x18\n" +
@@ -1936,7 +1944,8 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"generation\x12\x12\n" +
 	"\x04lost\x18\t \x01(\bR\x04lost\x12\x14\n" +
 	"\x05async\x18\n" +
-	" \x01(\bR\x05async\"\xe3\x01\n" +
+	" \x01(\bR\x05async\x12\x19\n" +
+	"\bgroup_id\x18\v \x01(\x04R\agroupId\"\xe3\x01\n" +
 	"\x04Held\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +

@@ -29,6 +29,7 @@ type raftDB struct {
 type raftMember struct {
 	shard.Storage
 	db      *raftDB
+	group   uint64
 	id      uint64
 	raft    *raft.RawNode // nil: no copy
 	log     *raft.MemoryStorage
@@ -78,7 +79,7 @@ func (m *raftMember) Follow(_ context.Context, c shard.Copy) error {
 		if m.raft != nil {
 			return nil
 		}
-		m.id, m.log, m.notify = c.Replica, raft.NewMemoryStorage(), c.Notify
+		m.group, m.id, m.log, m.notify = c.GroupID, c.Replica, raft.NewMemoryStorage(), c.Notify
 		m.raft, err = raft.NewRawNode(&raft.Config{
 			ID: m.id, ElectionTick: 20, HeartbeatTick: 2, Storage: m.log, MaxInflightMsgs: 16, MaxSizePerMsg: 1 << 20, PreVote: true,
 			Logger: &raft.DefaultLogger{Logger: log.New(io.Discard, "", 0)},
@@ -140,12 +141,12 @@ func (m *raftMember) Status(context.Context, ...shard.ID) (out []shard.Status, e
 	return out, err
 }
 
-// matches reports whether a descriptor has the leader, the term and the members of the database.
+// matches reports whether a descriptor has the group, the leader, the term and the members of the database.
 func (db *raftDB) matches(d *metapb.RangeDescriptor) bool {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	leader := db.members[d.ShardLeader.ReplicaId]
-	if leader == nil {
+	if leader == nil || leader.group != d.KeyspaceId {
 		return false
 	}
 	st := leader.raft.Status()

@@ -57,7 +57,7 @@ func DecodeMember(m *agentpb.Member) shard.Member {
 func EncodeCopy(c shard.Copy) *agentpb.Copy {
 	return &agentpb.Copy{
 		Group: c.Group, Shard: uint32(c.ID), Replica: c.Replica, Epoch: uint64(c.Epoch), History: c.History, Leader: EncodeMember(c.Leader),
-		Members: Each(c.Members, EncodeMember), Generation: c.Generation, Lost: c.Lost, Async: c.Async,
+		Members: Each(c.Members, EncodeMember), Generation: c.Generation, Lost: c.Lost, Async: c.Async, GroupId: c.GroupID,
 	}
 }
 
@@ -65,7 +65,7 @@ func EncodeCopy(c shard.Copy) *agentpb.Copy {
 func DecodeCopy(c *agentpb.Copy) shard.Copy {
 	return shard.Copy{
 		Group: c.GetGroup(), ID: shard.ID(c.GetShard()), Replica: c.GetReplica(), Epoch: shard.Epoch(c.GetEpoch()), History: c.GetHistory(), Leader: DecodeMember(c.GetLeader()),
-		Members: Each(c.GetMembers(), DecodeMember), Generation: c.GetGeneration(), Lost: c.GetLost(), Async: c.GetAsync(),
+		Members: Each(c.GetMembers(), DecodeMember), Generation: c.GetGeneration(), Lost: c.GetLost(), Async: c.GetAsync(), GroupID: c.GetGroupId(),
 	}
 }
 

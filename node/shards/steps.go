@@ -207,7 +207,7 @@ func (s *Shards) goal(c *localCopy, f leadership.Facts) (shard.Copy, error) {
 	d, leader := f.Descriptor, f.Descriptor.ShardLeader
 	goal := shard.Copy{
 		Group: c.groupName, ID: c.shard, Replica: uint64(f.Replica), Epoch: shard.Epoch(leader.GetEpoch()), History: leader.GetHistory(), Generation: d.Generation,
-		Async: d.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC, Notify: func() { s.notify(c.group, c.shard) },
+		GroupID: d.KeyspaceId, Async: d.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC, Notify: func() { s.notify(c.group, c.shard) },
 	}
 	for _, r := range d.Replicas {
 		m := s.member(c, r)
