@@ -27,6 +27,7 @@ var layers = []struct {
 	{layer: 3, packages: []string{"linearizability"}, sees: []string{"internal", "api"}},
 	{layer: 4, packages: []string{"examples/shardkv"}, sees: []string{"api", "client", "shard"}},
 	{layer: 4, packages: []string{"agents/postgres"}, sees: []string{"shard"}},
+	{layer: 4, packages: []string{"agents/etcd"}, sees: []string{"api", "client", "shard"}},
 	{layer: 4, packages: []string{"node/store"}},
 	{layer: 4, packages: []string{"node/systable"}},
 	{layer: 4, packages: []string{"node/events"}},

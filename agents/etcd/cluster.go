@@ -1,0 +1,164 @@
+package etcd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// view is the state of a cluster that has a quorum.
+type view struct {
+	leader  replica
+	members []*pb.Member                        // linearizable
+	status  map[string]*clientv3.StatusResponse // of the servers that have answered, by peer URL
+}
+
+// survey asks all replicas for their status, and the leader for the members.
+func survey(ctx context.Context, p placement) (*view, error) {
+	all := make([]*clientv3.StatusResponse, len(p.Replicas))
+	var wg sync.WaitGroup
+	for i, r := range p.Replicas {
+		wg.Go(func() { all[i], _ = statusOf(ctx, r) }) // nil: down
+	}
+	wg.Wait()
+	v, term := &view{status: map[string]*clientv3.StatusResponse{}}, uint64(0)
+	for i, st := range all {
+		if st == nil {
+			continue
+		}
+		if v.status[p.Replicas[i].PeerURL] = st; st.Leader == st.Header.MemberId && st.RaftTerm > term {
+			v.leader, term = p.Replicas[i], st.RaftTerm
+		}
+	}
+	if term == 0 {
+		return nil, errors.New("etcd has no leader")
+	}
+	_, err := call(ctx, v.leader, requestTimeout, func(c *clientv3.Client) (any, error) { return c.Get(c.Ctx(), "/", clientv3.WithCountOnly()) })
+	if err == nil { // the read makes the list linearizable, which etcd 3.4 does not offer
+		v.members, err = membersOf(ctx, v.leader)
+	}
+	return v, err
+}
+
+// reconcile makes one change towards p, and reports whether there was one. Promotions come first, so that a swap does not lower the number of live voters.
+func (v *view) reconcile(ctx context.Context, p placement) (changed bool, err error) {
+	if v.leader.ID != p.Self.ID || shard.Epoch(v.status[p.Self.PeerURL].RaftTerm) != p.Epoch {
+		return false, fmt.Errorf("this member does not lead in term %d", p.Epoch)
+	}
+	var learner *pb.Member // etcd allows only one
+	for _, m := range v.members {
+		if m.IsLearner {
+			learner = m
+		}
+		if r := p.at(m.PeerURLs[0]); m.IsLearner && r != nil && r.Voter && v.follows(m) {
+			return true, v.change(ctx, func(c *clientv3.Client) (any, error) { return c.MemberPromote(c.Ctx(), m.ID) })
+		}
+	}
+	for _, m := range v.members {
+		if r := p.at(m.PeerURLs[0]); r == nil || r.Leaving && r.ID != p.Self.ID { // Cairn never undoes a swap, and moves a leader that leaves
+			return true, v.remove(ctx, m)
+		}
+	}
+	for _, r := range p.Replicas {
+		switch m := v.member(r); {
+		case m != nil || r.Leaving:
+		case learner == nil:
+			return true, v.change(ctx, func(c *clientv3.Client) (any, error) { return c.MemberAddAsLearner(c.Ctx(), []string{r.PeerURL}) })
+		case !v.follows(learner) && p.at(learner.PeerURLs[0]).ID < r.ID: // a dead learner must not block its replacement
+			return true, v.remove(ctx, learner)
+		}
+	}
+	return false, nil
+}
+
+// remove removes a member, unless the others would have no quorum.
+func (v *view) remove(ctx context.Context, m *pb.Member) error {
+	others := slices.DeleteFunc(voters(v.members), func(o *pb.Member) bool { return o == m })
+	n := len(others)
+	if up := len(slices.DeleteFunc(others, func(o *pb.Member) bool { return !v.follows(o) })); !m.IsLearner && 2*up <= n {
+		return fmt.Errorf("without %s only %d of %d voters would be up", m.PeerURLs[0], up, n)
+	}
+	return v.change(ctx, func(c *clientv3.Client) (any, error) { return c.MemberRemove(c.Ctx(), m.ID) })
+}
+
+func (v *view) change(ctx context.Context, f func(*clientv3.Client) (any, error)) error {
+	_, err := call(ctx, v.leader, requestTimeout, f)
+	return err
+}
+
+// member returns the member at the address of a replica, or nil.
+func (v *view) member(r replica) *pb.Member {
+	if i := slices.IndexFunc(v.members, func(m *pb.Member) bool { return m.PeerURLs[0] == r.PeerURL }); i >= 0 {
+		return v.members[i]
+	}
+	return nil
+}
+
+// follows reports whether a member is up, knows the leader, and has caught up.
+func (v *view) follows(m *pb.Member) bool {
+	st, leader := v.status[m.PeerURLs[0]], v.status[v.leader.PeerURL]
+	return st != nil && st.Header.MemberId == m.ID && st.Leader == leader.Leader && st.RaftAppliedIndex+caughtUpEntries >= leader.RaftIndex
+}
+
+// followers returns the progress of the other replicas. A voter that joins again has caught up only after its promotion.
+func (v *view) followers(p placement) (out []shard.Follower) {
+	for _, r := range p.Replicas {
+		if m := v.member(r); m != nil && r.ID != p.Self.ID {
+			out = append(out, shard.Follower{Replica: r.ID, CaughtUp: v.follows(m) && !(r.Voter && m.IsLearner)})
+		}
+	}
+	return out
+}
+
+func voters(all []*pb.Member) []*pb.Member {
+	return slices.DeleteFunc(slices.Clone(all), func(m *pb.Member) bool { return m.IsLearner })
+}
+
+// moveLeader transfers the leadership of a term.
+func moveLeader(ctx context.Context, from replica, term shard.Epoch, to replica) error {
+	st, err := statusOf(ctx, to)
+	if err != nil {
+		return err
+	}
+	if shard.Epoch(st.RaftTerm) != term {
+		return fmt.Errorf("the successor is in term %d, not %d", st.RaftTerm, term)
+	}
+	_, err = call(ctx, from, requestTimeout, func(c *clientv3.Client) (any, error) { return c.MoveLeader(c.Ctx(), st.Header.MemberId) })
+	return err
+}
+
+func statusOf(ctx context.Context, r replica) (*clientv3.StatusResponse, error) {
+	return call(ctx, r, statusTimeout, func(c *clientv3.Client) (*clientv3.StatusResponse, error) { return c.Status(c.Ctx(), r.ClientURL) })
+}
+
+// membersOf returns the members as one voter knows them.
+func membersOf(ctx context.Context, r replica) ([]*pb.Member, error) {
+	resp, err := call(ctx, r, statusTimeout, func(c *clientv3.Client) (*clientv3.MemberListResponse, error) {
+		return c.MemberList(c.Ctx(), clientv3.WithSerializable())
+	})
+	return (*pb.MemberListResponse)(resp).GetMembers(), err
+}
+
+// call sends a request to one server. It uses a new connection, which does not wait for the backoff of earlier failures.
+func call[T any](ctx context.Context, r replica, timeout time.Duration, f func(*clientv3.Client) (T, error)) (resp T, err error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	c, err := clientv3.New(clientv3.Config{Endpoints: []string{r.ClientURL}, Context: ctx, Logger: zap.NewNop()})
+	if err != nil {
+		return resp, err
+	}
+	defer c.Close()
+	if resp, err = f(c); err != nil {
+		err = fmt.Errorf("%s: %w", r.ClientURL, err)
+	}
+	return resp, err
+}

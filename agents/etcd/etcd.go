@@ -1,0 +1,202 @@
+// Package etcd is a storage agent that lets Cairn place the members of etcd clusters. Each shard is one cluster, in a group with --election database.
+//
+// Three rules keep a cluster safe:
+//
+//   - Only the leader's agent adds and promotes members, and only those that Cairn has confirmed in the leader's term. Other agents may have outdated members.
+//   - A server without data never uses a member id that may have voted. Its agent removes that member, and the leader adds a new learner.
+//   - A voter is removed only if a majority of the remaining ones follows the leader.
+package etcd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"sync"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Config configures a Storage.
+type Config struct {
+	Dir     string   // has a subdirectory for each shard
+	Command []string // the etcd program, and flags in addition to the agent's
+	Logger  *slog.Logger
+}
+
+// Storage implements shard.Storage. It runs one etcd server for each copy.
+type Storage struct {
+	cfg     Config
+	mu      sync.Mutex
+	servers map[shard.ID]*server
+}
+
+var errElection = errors.New("etcd elects its own leaders: create the group with --election database")
+
+// Open starts the servers that the directory has. They do not wait for Cairn.
+func Open(cfg Config) (*Storage, error) {
+	if _, err := exec.LookPath(cfg.Command[0]); err != nil {
+		return nil, err
+	}
+	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
+		return nil, err
+	}
+	dirs, err := os.ReadDir(cfg.Dir)
+	if err != nil {
+		return nil, err
+	}
+	s := &Storage{cfg: cfg, servers: map[shard.ID]*server{}}
+	for _, d := range dirs {
+		id, err := strconv.ParseUint(d.Name(), 10, 32)
+		if err != nil {
+			continue
+		}
+		srv := s.newServer(shard.ID(id))
+		if err := srv.load(); errors.Is(err, os.ErrNotExist) {
+			continue
+		} else if err != nil {
+			s.Close()
+			return nil, fmt.Errorf("shard %d: %w", id, err)
+		}
+		srv.status.Held.Missing = !srv.hasData()
+		s.servers[shard.ID(id)] = srv
+		srv.start(nil)
+	}
+	return s, nil
+}
+
+// Close stops the servers.
+func (s *Storage) Close() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, srv := range s.servers {
+		srv.stop()
+	}
+}
+
+// Fence implements shard.Storage.
+func (s *Storage) Fence(context.Context, shard.ID, shard.Epoch) (shard.Held, error) {
+	return shard.Held{}, errElection
+}
+
+// Lead implements shard.Storage.
+func (s *Storage) Lead(context.Context, shard.Copy) error { return errElection }
+
+// Follow implements shard.Storage.
+func (s *Storage) Follow(_ context.Context, c shard.Copy) error {
+	p, err := placementOf(c)
+	if err != nil {
+		return err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if srv := s.servers[c.ID]; srv != nil {
+		return srv.follow(p, c.Notify)
+	}
+	if err := p.Self.checkPorts(); err != nil {
+		return err
+	}
+	srv := s.newServer(c.ID)
+	if err := srv.follow(p, c.Notify); err != nil {
+		return err
+	}
+	s.servers[c.ID], srv.unused = srv, !c.Lost
+	var bootstrap []string
+	if c.Epoch == 0 && !c.Lost { // Cairn changes no members before it knows a leader, so all servers get the same list
+		bootstrap = append(initialCluster("new", p.Self, p.peerURLs()), fmt.Sprint("--initial-cluster-token=", c.GroupID))
+	}
+	srv.start(bootstrap)
+	return nil
+}
+
+// Confirm implements shard.Storage. It does not wait for members that are down, because Cairn could not replace them otherwise.
+func (s *Storage) Confirm(ctx context.Context, c shard.Copy) error {
+	srv, err := s.server(c.ID)
+	if err != nil {
+		return err
+	}
+	p, err := placementOf(c)
+	if err != nil {
+		return err
+	}
+	srv.changing.Lock()
+	defer srv.changing.Unlock()
+	if p.Generation < srv.confirmed.Generation {
+		return fmt.Errorf("generation %d is outdated", p.Generation)
+	}
+	srv.confirmed = p
+	for {
+		v, err := survey(ctx, p)
+		if err != nil {
+			return err
+		}
+		if changed, err := v.reconcile(ctx, p); err != nil || !changed {
+			return err
+		}
+	}
+}
+
+// Yield implements shard.Storage.
+func (s *Storage) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
+	srv, err := s.server(id)
+	if err != nil {
+		return shard.Position{}, err
+	}
+	successor, err := replicaOf(id, to)
+	if err != nil {
+		return shard.Position{}, err
+	}
+	return shard.Position{}, moveLeader(ctx, srv.current().Self, e, successor)
+}
+
+// Drop implements shard.Storage.
+func (s *Storage) Drop(ctx context.Context, id shard.ID) error {
+	if srv, err := s.server(id); err == nil {
+		if err := srv.leave(ctx); err != nil {
+			return fmt.Errorf("the cluster may still need this member: %w", err)
+		}
+		srv.stop()
+	}
+	s.mu.Lock()
+	delete(s.servers, id)
+	s.mu.Unlock()
+	return os.RemoveAll(s.dir(id))
+}
+
+// Status implements shard.Storage.
+func (s *Storage) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, _ error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(ids) == 0 {
+		ids = slices.Collect(maps.Keys(s.servers))
+	}
+	for _, id := range ids {
+		if srv := s.servers[id]; srv != nil {
+			srv.mu.Lock()
+			out = append(out, srv.status)
+			srv.mu.Unlock()
+		}
+	}
+	return out, nil
+}
+
+func (s *Storage) newServer(id shard.ID) *server {
+	return &server{dir: s.dir(id), command: s.cfg.Command, log: s.cfg.Logger.With("shard", id), status: shard.Status{ID: id}, notify: func() {}}
+}
+
+func (s *Storage) server(id shard.ID) (*server, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if srv := s.servers[id]; srv != nil {
+		return srv, nil
+	}
+	return nil, fmt.Errorf("this node has no member of shard %d", id)
+}
+
+func (s *Storage) dir(id shard.ID) string { return filepath.Join(s.cfg.Dir, fmt.Sprint(id)) }

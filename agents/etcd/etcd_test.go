@@ -1,0 +1,166 @@
+//go:build servers
+
+package etcd_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"slices"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/cairndb/cairn/agents/etcd"
+	"github.com/cairndb/cairn/shard"
+)
+
+func TestCairnManagesMembers(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t)
+	c.startAgent(c.add())
+	c.startAgent(c.add())
+	late := c.add()
+	c.cairn("policy set balance=off")
+	c.cairn("shard-group create kv --shards 1 --election database")
+	stop := c.write()
+	c.await("two members accept writes", func() error { return unless(len(c.keys()) > 0, "no writes") })
+	c.startAgent(late)
+	_, followers := c.settle("the third member has joined")
+
+	c.await("the leadership has moved", func() error { // an overloaded machine may cause another election
+		c.cairn("shard transfer kv/0 --to " + followers[0].name)
+		leader, _ := c.settle("the leader is published")
+		return unless(leader == followers[0], "%s leads, want %s", leader.name, followers[0].name)
+	})
+
+	leaving := followers[0]
+	c.startAgent(c.add())
+	c.forget(leaving)
+	c.cairn("node decommission --wait " + leaving.name)
+	kill(leaving.cairn, leaving.agent)
+	dead, _ := c.settle("the decommissioned leader is replaced")
+
+	c.forget(dead)
+	kill(dead.cairn, dead.agent)
+	c.startAgent(c.add())
+	c.cairn("node rm " + dead.name + " --yes-it-is-dead " + dead.name)
+	leader, _ := c.settle("the dead leader is replaced")
+
+	old := leader.member
+	c.check(os.Rename(leader.dir+"/etcd/0/data", leader.dir+"/deleted"))
+	c.await("the leader without data has a new id", func() error {
+		c.settle("the members agree")
+		return unless(leader.member != old, "it is still member %x", old)
+	})
+
+	_, followers = c.settle("the members agree")
+	for i, deleted := range []bool{false, true} {
+		n, old := followers[i], followers[i].member
+		if kill(n.agent); deleted {
+			c.check(os.Rename(n.dir+"/etcd", n.dir+"/deleted-while-down"))
+		}
+		c.startAgent(n)
+		if c.settle("the agent has restarted"); (n.member != old) != deleted {
+			t.Fatalf("member %x has restarted as %x; data deleted: %t", old, n.member, deleted)
+		}
+	}
+
+	stop()
+	for _, n := range c.nodes {
+		c.checkKeys(n.endpoint, c.keys())
+	}
+
+	c.cairn("shard-group drop kv --yes-delete-all-of kv --force")
+	for _, n := range c.nodes {
+		c.await("the data is deleted", func() error {
+			_, err := os.Stat(n.dir + "/etcd/0")
+			return unless(errors.Is(err, os.ErrNotExist), "%s still has it", n.name)
+		})
+	}
+}
+
+func TestDropBeforeConfirmKeepsQuorum(t *testing.T) {
+	t.Parallel()
+	h := newHarness(t)
+	members := h.members(4)
+	all := h.bootstrap(1, members, members)
+	all[1].Close()
+	all[2].Close()
+	if err := all[3].Drop(h.ctx, 0); err == nil {
+		t.Fatal("Drop succeeded while only one of the other three members was up")
+	}
+	h.open(all[1].dir) // without a call of Follow
+	h.await("Drop succeeds", func() error { return all[3].Drop(h.ctx, 0) })
+	h.put(members[0].Endpoint) // two voters are a quorum only if the fourth was removed
+}
+
+func TestNewGroupIgnoresMemberOfDroppedOne(t *testing.T) {
+	t.Parallel()
+	h := newHarness(t)
+	members := h.members(3)
+	for _, s := range h.bootstrap(1, members, members)[:2] {
+		h.check(s.Drop(h.ctx, 0))
+	}
+	h.bootstrap(2, members, members[:2])
+}
+
+// storage is a Storage for which the test takes Cairn's part.
+type storage struct {
+	*etcd.Storage
+	dir string
+}
+
+func (h harness) open(dir string) storage {
+	s, err := etcd.Open(etcd.Config{Dir: dir, Command: []string{"etcd"}, Logger: slog.New(slog.NewTextHandler(h.t.Output(), nil)).With("dir", dir)})
+	h.check(err)
+	h.t.Cleanup(s.Close)
+	return storage{s, dir}
+}
+
+func (h harness) members(n uint64) (all []shard.Member) {
+	for id := range n {
+		all = append(all, shard.Member{Replica: id + 1, Endpoint: fmt.Sprint(h.network, id+1, ":17500"), Voter: true})
+	}
+	return all
+}
+
+// bootstrap starts some members of a new cluster, and waits until each accepts a write.
+func (h harness) bootstrap(group uint64, members, started []shard.Member) (all []storage) {
+	for _, m := range started {
+		s := h.open(h.t.TempDir())
+		h.check(s.Follow(h.ctx, shard.Copy{GroupID: group, Replica: m.Replica, Members: members, Generation: 1, Notify: func() {}}))
+		all = append(all, s)
+	}
+	for _, m := range started {
+		h.put(m.Endpoint)
+	}
+	return all
+}
+
+func (h harness) put(endpoint string) {
+	h.t.Helper()
+	h.await(endpoint+" accepts a write", func() error {
+		return h.etcd(endpoint, func(ctx context.Context, c *clientv3.Client) error { _, err := c.Put(ctx, "key", ""); return err })
+	})
+}
+
+func (h harness) checkKeys(endpoint string, want []string) {
+	h.t.Helper()
+	var resp *clientv3.GetResponse
+	h.await("a read succeeds", func() error {
+		return h.etcd(endpoint, func(ctx context.Context, c *clientv3.Client) (err error) {
+			resp, err = c.Get(ctx, "", clientv3.WithPrefix())
+			return err
+		})
+	})
+	has := map[string]bool{}
+	for _, kv := range resp.Kvs {
+		has[string(kv.Key)] = true
+	}
+	if lost := slices.DeleteFunc(slices.Clone(want), func(key string) bool { return has[key] }); len(lost) > 0 {
+		h.t.Errorf("%s lacks %d of %d acknowledged writes: %q", endpoint, len(lost), len(want), lost)
+	}
+}

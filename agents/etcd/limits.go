@@ -1,0 +1,21 @@
+package etcd
+
+import "time"
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// pollInterval is the interval at which the agent reads a server's status. It is short compared with an election, which takes a second.
+	pollInterval = 250 * time.Millisecond
+	// retryInterval is the pause before a server is started again, or tries again to join.
+	retryInterval = 500 * time.Millisecond
+	// statusTimeout is the time after which a server counts as down. It answers from memory.
+	statusTimeout = time.Second
+	// requestTimeout limits a request that needs a quorum. etcd drops proposals silently during an election, or during another change of members.
+	requestTimeout = 3 * time.Second
+	// stopTimeout is how long a server may take to stop before it is killed. A leader first transfers its leadership.
+	stopTimeout = 3 * time.Second
+	// caughtUpEntries is the maximum lag of a member that has caught up: a fraction of a second of writes at full load.
+	caughtUpEntries = 1000
+	// minVoters is the lowest number of replicas that Cairn allows if the database elects its leaders.
+	minVoters = 3
+)

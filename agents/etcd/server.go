@@ -1,0 +1,286 @@
+package etcd
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// server keeps the local member of one cluster running. Its directory has etcd's data and log, and the latest placement.
+type server struct {
+	dir     string
+	command []string
+	log     *slog.Logger
+	stop    func()
+	unused  bool // no process has used the id of a learner at this address; owned by the goroutine of start
+
+	changing  sync.Mutex // held while the leader changes members
+	confirmed placement
+
+	mu        sync.Mutex
+	placement placement
+	voters    int // as the local member last knew them; 0: unknown
+	status    shard.Status
+	notify    func()
+}
+
+var errDataLost = errors.New("the data directory has disappeared")
+
+// start runs etcd until stop is called. The flags of a bootstrap are used once at most: afterwards the member may have voted.
+func (s *server) start(bootstrap []string) {
+	ctx, cancel := context.WithCancel(context.Background())
+	var wg sync.WaitGroup
+	s.stop = func() { cancel(); wg.Wait() }
+	wg.Go(func() {
+		if bootstrap != nil || s.hasData() {
+			s.run(ctx, bootstrap)
+		}
+		for waiting := ""; ctx.Err() == nil; pause(ctx, retryInterval) {
+			if flags, err := s.prepare(ctx); err == nil {
+				s.run(ctx, flags)
+			} else if err.Error() != waiting && ctx.Err() == nil {
+				waiting = err.Error()
+				s.log.Info("waiting to join", "reason", err)
+			}
+		}
+	})
+}
+
+// prepare returns the flags with which etcd may start, or what it waits for.
+func (s *server) prepare(ctx context.Context) ([]string, error) {
+	p := s.current()
+	v, err := survey(ctx, p)
+	if err != nil && s.hasData() { // the quorum may depend on this member
+		return nil, ctx.Err()
+	} else if err != nil {
+		return nil, err
+	}
+	m := v.member(p.Self)
+	switch neverServed := m.GetIsLearner() && m.Name == ""; {
+	case m == nil:
+		s.unused = true
+		return nil, errors.New("the leader has not added this member")
+	case s.hasData() && !neverServed:
+		return nil, nil
+	case !s.unused || !neverServed:
+		if err := v.remove(ctx, m); err != nil {
+			return nil, err
+		}
+		s.unused = true
+		return nil, fmt.Errorf("member %x had no data, and was removed", m.ID)
+	}
+	var peerURLs []string
+	for _, o := range v.members {
+		peerURLs = append(peerURLs, o.PeerURLs[0])
+		if r := p.at(o.PeerURLs[0]); r != nil && v.status[r.PeerURL] != nil { // etcd takes its id from any member, so none may still list the previous one
+			if known, _ := membersOf(ctx, *r); !slices.ContainsFunc(known, func(k *pb.Member) bool { return k.ID == m.ID }) {
+				return nil, fmt.Errorf("%s does not know the new member", r.ClientURL)
+			}
+		}
+	}
+	return initialCluster("existing", p.Self, peerURLs), os.RemoveAll(s.path("data"))
+}
+
+// run runs etcd, and reports why it has stopped.
+func (s *server) run(ctx context.Context, flags []string) {
+	s.unused = false
+	s.log.Info("starting etcd", "flags", flags)
+	running, stop := context.WithCancelCause(ctx)
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		for ; running.Err() == nil; pause(running, pollInterval) {
+			if err := s.poll(running); err != nil {
+				stop(err)
+			}
+		}
+	})
+	stop(s.exec(running, flags))
+	wg.Wait()
+	err := context.Cause(running)
+	s.update(func(st *shard.Status) {
+		st.Leader, st.Followers, st.Held = 0, nil, shard.Held{Missing: errors.Is(err, errDataLost)}
+		if !errors.Is(err, context.Canceled) && !s.placement.Self.Leaving { // a member exits when it is removed
+			s.log.Warn("etcd has stopped", "reason", err)
+			st.Failure = fmt.Sprintf("etcd has stopped: %v (see %s)", err, s.path("etcd.log"))
+		}
+	})
+}
+
+func (s *server) exec(ctx context.Context, flags []string) error {
+	s.mu.Lock()
+	self, err := s.placement.Self, s.save() // the whole directory may have disappeared
+	s.mu.Unlock()
+	if err != nil {
+		return err
+	}
+	log, err := os.OpenFile(s.path("etcd.log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
+	if err != nil {
+		return err
+	}
+	defer log.Close()
+	cmd := exec.CommandContext(ctx, s.command[0], slices.Concat(s.command[1:], []string{
+		"--name=" + self.name(), "--data-dir=" + s.path("data"), "--pre-vote",
+		"--listen-client-urls=" + self.ClientURL, "--advertise-client-urls=" + self.ClientURL,
+		"--listen-peer-urls=" + self.PeerURL, "--initial-advertise-peer-urls=" + self.PeerURL,
+		"--initial-cluster-state=existing", // unless flags override it: etcd must not create a cluster if its data has just disappeared
+		"--strict-reconfig-check=false",    // it refuses a learner while a voter is down; view.remove checks the quorum instead
+	}, flags)...)
+	cmd.Stdout, cmd.Stderr = log, log
+	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(syscall.SIGTERM) }, stopTimeout
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL} // no server outlives its agent
+	runtime.LockOSThread()                                                            // the signal is sent when the parent thread ends
+	defer runtime.UnlockOSThread()
+	return cmd.Run()
+}
+
+// poll reads the status of etcd. On the leader it also continues the change of members. It returns an error if etcd must stop.
+func (s *server) poll(ctx context.Context) error {
+	p := s.current()
+	own, err := statusOf(ctx, p.Self)
+	if err != nil {
+		s.update(func(st *shard.Status) { st.Leader, st.Followers = 0, nil })
+		return nil
+	}
+	if !s.hasData() { // etcd would continue to acknowledge writes to deleted files
+		return errDataLost
+	}
+	var members []*pb.Member
+	if !own.IsLearner {
+		members, _ = membersOf(ctx, p.Self) // without them the leader is unknown
+	}
+	leads := own.Leader == own.Header.MemberId
+	s.update(func(st *shard.Status) {
+		st.Leader, st.Term, st.Bytes = 0, shard.Epoch(own.RaftTerm), own.DbSize
+		st.Held = shard.Held{Position: shard.Position{Epoch: st.Term, Offset: own.RaftAppliedIndex}, Whole: true}
+		for _, m := range members {
+			// etcd reads the term before and after the leader. If the two differ, the leader may belong to the earlier one.
+			if r := p.at(m.PeerURLs[0]); r != nil && m.ID == own.Leader && own.Header.RaftTerm == own.RaftTerm {
+				st.Leader = r.ID
+			}
+		}
+		if members != nil {
+			s.voters = len(voters(members))
+		}
+		if !leads {
+			st.Followers = nil
+		}
+	})
+	if leads {
+		s.lead(ctx, p)
+	}
+	return nil
+}
+
+// lead reports the progress of the followers, and adds and promotes those that join after Confirm has returned.
+func (s *server) lead(ctx context.Context, p placement) {
+	s.changing.Lock()
+	defer s.changing.Unlock()
+	v, err := survey(ctx, p)
+	if err != nil {
+		return
+	}
+	s.update(func(st *shard.Status) { st.Followers = v.followers(p) })
+	if changed, err := v.reconcile(ctx, s.confirmed); changed && err != nil {
+		s.log.Info("cannot change members", "reason", err)
+	}
+}
+
+// leave removes the local member if the cluster may depend on it. That is the case only if Cairn lowers the number of voters: in a swap, Confirm has removed
+// the member already. With minVoters or fewer the whole group is being dropped, and no quorum will remain to remove the last members.
+func (s *server) leave(ctx context.Context) error {
+	s.mu.Lock()
+	p, n := s.placement, s.voters
+	s.mu.Unlock()
+	if n == 0 {
+		n = len(p.Replicas)
+	}
+	if n <= minVoters || !p.Self.Voter {
+		return nil
+	}
+	v, err := survey(ctx, p)
+	if err != nil || v.member(p.Self) == nil {
+		return err
+	}
+	return v.remove(ctx, v.member(p.Self))
+}
+
+func (s *server) follow(p placement, notify func()) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	switch old := s.placement; {
+	case old.Self.ID != 0 && old.Self.ID != p.Self.ID:
+		return fmt.Errorf("%s belongs to replica %d, not %d: stop the agent and delete it", s.dir, old.Self.ID, p.Self.ID)
+	case p.Generation < old.Generation:
+		return fmt.Errorf("generation %d is outdated", p.Generation)
+	}
+	s.placement, s.notify, s.status.Failure, s.status.Held.Missing = p, notify, "", false
+	return s.save()
+}
+
+func (s *server) current() placement {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.placement
+}
+
+// update changes the status under s.mu, and notifies Cairn if it has to act.
+func (s *server) update(f func(*shard.Status)) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	old, st := s.status, &s.status
+	if f(st); st.Leader != old.Leader || st.Term != old.Term || st.Failure != old.Failure || !slices.Equal(st.Followers, old.Followers) {
+		s.notify()
+	}
+}
+
+// save replaces the stored placement atomically. s.mu is held.
+func (s *server) save() error {
+	if err := os.MkdirAll(s.dir, 0o700); err != nil {
+		return err
+	}
+	f, err := os.Create(s.path("placement.tmp"))
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(json.NewEncoder(f).Encode(s.placement), f.Sync(), f.Close()); err != nil {
+		return err
+	}
+	return os.Rename(f.Name(), s.path("placement.json"))
+}
+
+func (s *server) load() error {
+	data, err := os.ReadFile(s.path("placement.json"))
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal(data, &s.placement)
+}
+
+// hasData reports whether etcd's log may exist. An unreadable one does not count as lost.
+func (s *server) hasData() bool {
+	files, err := os.ReadDir(s.path("data/member/wal"))
+	return len(files) > 0 || err != nil && !errors.Is(err, os.ErrNotExist)
+}
+
+func (s *server) path(name string) string { return filepath.Join(s.dir, name) }
+
+func pause(ctx context.Context, d time.Duration) {
+	select {
+	case <-time.After(d):
+	case <-ctx.Done():
+	}
+}
