@@ -15,8 +15,8 @@ help: ## list these targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-14s %s\n", $$1, $$2}'
 
 .PHONY: build
-build: ## build bin/cairn and its agent for PostgreSQL, static
-	CGO_ENABLED=0 go build -trimpath -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./cmd/cairn-postgres
+build: ## build bin/cairn and its agents for PostgreSQL and etcd, static
+	CGO_ENABLED=0 go build -trimpath -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./cmd/cairn-postgres ./cmd/cairn-etcd
 
 .PHONY: shardkv
 shardkv: ## build bin/shardkv, the sample database
@@ -29,6 +29,11 @@ demo: build shardkv etcdctl ## run a small sharded database on this machine: thr
 .PHONY: test
 test: ## run every test
 	go test -timeout 25m ./...
+
+# -count=1, because Go's test cache does not notice changes of the binaries and servers under test.
+.PHONY: test-servers
+test-servers: ## test the agents with real servers of PostgreSQL and etcd (needs them installed: see .ci/run)
+	go test -tags servers -count=1 -p 1 -timeout 25m -v ./agents/... | grep -v '^=== '
 
 # Without node/e2e, which tests the released binary, built without race detector and invariants.
 IN_PROCESS = $$(go list ./... | grep -v '/node/e2e$$')
@@ -55,8 +60,8 @@ lint: ## check the format, vet, staticcheck
 	@unformatted=$$(gofmt -l .); if [ -n "$$unformatted" ]; then \
 		echo "not formatted; run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
 	go vet ./...
-	go vet -tags invariants ./...
-	$(STATICCHECK) ./...
+	go vet -tags invariants,servers ./...
+	$(STATICCHECK) -tags servers ./...
 
 .PHONY: proto
 proto: ## generate api/**/*.pb.go

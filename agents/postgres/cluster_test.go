@@ -28,7 +28,7 @@ import (
 
 // These tests run the binaries and real servers, as an operator would. Each machine has its own loopback address.
 
-const patience = 40 * time.Second // only a broken program reaches it
+const patience = 90 * time.Second // only a broken program reaches it
 
 var (
 	binDir   = flag.String("bin-dir", "", "directory of PostgreSQL's programs (default: the newest installed version)")
@@ -58,7 +58,7 @@ func build() (err error) {
 		return err
 	}
 	cmd := exec.Command("go", "build", "-trimpath", "-o", tools+"/", "../../cmd/cairn", "../../cmd/cairn-postgres")
-	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
+	cmd.Env = append([]string{"CGO_ENABLED=0"}, os.Environ()...) // CGO_ENABLED=1 GOFLAGS=-race finds races in the agent
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%w: %s", err, out)
 	}
@@ -100,6 +100,9 @@ func newCluster(t *testing.T, n int) *cluster {
 	t.Cleanup(func() {
 		for _, m := range c.machines {
 			m.kill()
+			if log := m.read("pg/agent.log"); strings.Contains(log, "DATA RACE") || strings.Contains(log, "panic: ") {
+				t.Errorf("the agent of %s has failed:\n%s", m.name, log)
+			}
 			if t.Failed() {
 				t.Logf("%s:\n%s\n%s\n%s", m.name, tail(m.read("cairn.log"), 5), tail(m.read("pg/agent.log"), 30), tail(m.read("old/log")+m.read("pg/0/server.log"), 20))
 			}

@@ -189,6 +189,8 @@ func (in *instance) checkData(ctx context.Context) error {
 		return refuse("%s contains data that this agent has not created: move it away, or list it under adopt", in.server.data)
 	case !st.hasData():
 		return nil
+	case in.dataIsGone() && st.Paused:
+		return errPaused
 	case in.dataIsGone():
 		in.log.Error("the data directory has disappeared", "path", in.server.data)
 		if err := in.server.kill(ctx); err != nil {

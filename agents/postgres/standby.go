@@ -87,7 +87,7 @@ func (s *standby) run(ctx context.Context) error {
 
 // step returns nil if the copy is whole and streams from the leader.
 func (s *standby) step(ctx context.Context) error {
-	if s.dataIsGone() {
+	if s.dataIsGone() && !s.state.Load().Paused {
 		return refuse("the data directory %s has disappeared", s.server.data)
 	}
 	if err := s.checkData(ctx); err != nil {
