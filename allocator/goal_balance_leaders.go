@@ -10,6 +10,9 @@ func (p *pass) balanceLeaders() {
 	if s.policy.NoBalance || len(p.targetLoad.pool) < 2 {
 		return
 	}
+	if p.balanceShardLeaders() {
+		return
+	}
 	imbalance := p.measureImbalance(levelLeaders)
 	if imbalance == nil {
 		return
@@ -181,12 +184,4 @@ func (p *pass) bestNewLeader(from slot, v *view) (best slot, fit float64) {
 		}
 	}
 	return best, fit
-}
-
-// worthHandOver reports whether moving the leader of a shard from a to b balances shards, by number or by load. A hand-over may end the sessions of a database, so
-// it never just makes up for the leaders of Cairn's own ranges.
-func (p *pass) worthHandOver(a, b *node, load int64) bool {
-	byNumber := float64(2*a.shardsLed-1)/a.LeadWeight > float64(2*b.shardsLed+1)/b.LeadWeight
-	byLoad := p.targetLoad.delta(b, dimLoad, float64(load))+p.targetLoad.delta(a, dimLoad, -float64(load)) < -p.targetLoad.minGain(dimLeaders, 0, float64(load))
-	return a.shardsLed > 1 && (byNumber || byLoad)
 }

@@ -30,18 +30,20 @@ func TestBalancePrefersShardsThatCopyQuickly(t *testing.T) {
 func TestBalanceHandsShardsOverOnlyForOtherShards(t *testing.T) {
 	for name, c := range map[string]struct {
 		shards []allocator.Range // only Leader and Load are used
+		others base.NodeID       // leads three of Cairn's own ranges
 		want   int
 	}{
-		"one shard":           {[]allocator.Range{{Leader: 1, Load: 500}}, 0},
-		"even shards":         {[]allocator.Range{{Leader: 1}, {Leader: 1}, {Leader: 2}, {Leader: 3}}, 0},
-		"uneven shards":       {[]allocator.Range{{Leader: 1}, {Leader: 1}, {Leader: 2}}, 1},
-		"two hot shards meet": {[]allocator.Range{{Leader: 1, Load: 500}, {Leader: 1, Load: 500}, {Leader: 2, Load: 500}, {Leader: 3}}, 1},
+		"one shard":              {[]allocator.Range{{Leader: 1, Load: 500}}, 1, 0},
+		"even shards":            {[]allocator.Range{{Leader: 1}, {Leader: 1}, {Leader: 2}, {Leader: 3}}, 1, 0},
+		"uneven shards":          {[]allocator.Range{{Leader: 1}, {Leader: 1}, {Leader: 2}}, 1, 1},
+		"hidden by other ranges": {[]allocator.Range{{Leader: 1}, {Leader: 1}, {Leader: 2}, {Leader: 2}}, 3, 1},
+		"two hot shards meet":    {[]allocator.Range{{Leader: 1, Load: 500}, {Leader: 1, Load: 500}, {Leader: 2, Load: 500}, {Leader: 3}}, 1, 1},
 	} {
 		s := allocator.NewSnapshot()
 		replicas := []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 3}}
 		for n := range base.NodeID(3) {
 			s.SetNode(allocator.Node{ID: n + 1, State: allocator.Active})
-			s.Put(allocator.Range{ID: base.RangeID(n + 1), Keyspace: 100, Generation: 1, Leader: 1, Replicas: replicas, Busy: "its leader cannot move"})
+			s.Put(allocator.Range{ID: base.RangeID(n + 1), Keyspace: 100, Generation: 1, Leader: c.others, Replicas: replicas, Busy: "its leader cannot move"})
 		}
 		for i, r := range c.shards {
 			r.ID, r.Keyspace, r.Generation, r.Replicas = base.RangeID(100+i), base.KeyspaceID(101).AsManaged(), 1, replicas

@@ -265,7 +265,10 @@ func (c *cluster) others(m *machine) []*machine {
 // transfer hands shard 0 over, and returns when all copies are healthy again.
 func (c *cluster) transfer(to *machine) {
 	c.Helper()
-	c.await("the hand-over", func() error { _, err := c.try("shard", "transfer", "pg/0", "--to", to.name); return errors.Join(err, to.check("/primary")) })
+	c.await("the hand-over", func() error {
+		_, err := c.try("shard", "transfer", "pg/0", "--to", to.name)
+		return errors.Join(err, to.check("/primary"))
+	})
 	c.healthy()
 }
 

@@ -3,10 +3,11 @@
 package postgres_test
 
 import (
+	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
-	"maps"
+	"math"
 	"net"
 	"os"
 	"regexp"
@@ -15,6 +16,9 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/shard"
 )
 
 func TestSettings(t *testing.T) {
@@ -242,7 +246,7 @@ func TestBadInputIsNamedAndLeftAlone(t *testing.T) {
 	c.awaitRows("a")
 }
 
-var instances = flag.Int("instances", 5, "number of shards in TestInstancesStayBalanced")
+var instances = flag.Int("instances", 10, "number of shards in TestInstancesStayBalanced")
 
 func TestInstancesStayBalanced(t *testing.T) {
 	c := newCluster(t, 5)
@@ -262,8 +266,8 @@ func TestInstancesStayBalanced(t *testing.T) {
 		start := time.Now()
 		c.await("balance "+name, func() error { return c.checkBalance(name, leading, holding) })
 		rows++
-		for shard := range *instances {
-			c.writeAndCount(shard, rows)
+		for id := range *instances {
+			c.writeAndCount(id, rows)
 		}
 		t.Logf("%s: took %s", name, time.Since(start).Round(time.Second))
 	}
@@ -286,33 +290,44 @@ func TestInstancesStayBalanced(t *testing.T) {
 	})
 	c.await("the decommission", func() error { _, err := c.try("node", "decommission", m.name, "--wait"); return err })
 	step("after the replacement", c.others(m), c.others(m))
-	for shard := range *instances {
-		if m.read(fmt.Sprintf("pg/%d/data/PG_VERSION", shard)) != "" {
-			t.Errorf("the removed node still has shard %d", shard)
+	for id := range *instances {
+		if m.read(fmt.Sprintf("pg/%d/data/PG_VERSION", id)) != "" {
+			t.Errorf("the removed node still has shard %d", id)
 		}
 	}
 }
 
-// checkBalance requires all copies to be healthy, and each machine to be within one of its share of primaries, and within two of its share of copies.
+// checkBalance requires all copies to be healthy, each machine to be within two of its share of copies, and that no hand-over would even the primaries.
 func (c *cluster) checkBalance(name string, leading, holding []*machine) error {
-	primaries, copies, all := map[string]int{}, map[string]int{}, 0
+	primaries, copies, all, led := map[string]int{}, map[string]int{}, 0, 0
+	leader, standbys := map[shard.ID]string{}, map[shard.ID][]string{}
 	for _, m := range holding {
-		out, _ := m.get("/status")
-		primaries[m.name] = strings.Count(out, `"primary"`)
-		copies[m.name] = primaries[m.name] + strings.Count(out, `"standby"`)
-		all += copies[m.name]
-	}
-	near := func(n, total, machines, tolerance int) bool {
-		return n >= total/machines-tolerance && n <= (total+machines-1)/machines+tolerance
-	}
-	led := 0
-	for _, m := range leading {
-		if led += primaries[m.name]; !near(primaries[m.name], *instances, len(leading), 1) {
-			return fmt.Errorf("primaries: %v", primaries)
+		var reports []postgres.Report
+		out, err := m.get("/status")
+		if err := errors.Join(err, json.Unmarshal([]byte(out), &reports)); err != nil {
+			return err
 		}
+		for _, r := range reports {
+			switch mayLead := slices.Contains(leading, m); {
+			case r.State == "primary" && mayLead:
+				leader[r.Shard], primaries[m.name], led = m.name, primaries[m.name]+1, led+1
+			case r.State != "standby":
+				return fmt.Errorf("shard %d on %s is %s", r.Shard, m.name, r.State)
+			case mayLead:
+				standbys[r.Shard] = append(standbys[r.Shard], m.name)
+			}
+		}
+		copies[m.name], all = len(reports), all+len(reports)
 	}
-	if led != *instances || all != 3**instances || slices.ContainsFunc(slices.Collect(maps.Values(copies)), func(n int) bool { return !near(n, all, len(holding), 2) }) {
-		return fmt.Errorf("primaries: %v, healthy copies: %v", primaries, copies)
+	even := led == *instances && all == 3**instances
+	for id, names := range standbys {
+		even = even && !slices.ContainsFunc(names, func(name string) bool { return primaries[leader[id]] > primaries[name]+1 })
+	}
+	for _, n := range copies {
+		even = even && math.Abs(float64(n)-float64(all)/float64(len(holding))) <= 2
+	}
+	if !even {
+		return fmt.Errorf("primaries: %v, copies: %v", primaries, copies)
 	}
 	c.Logf("%s: primaries %v, copies %v", name, primaries, copies)
 	return nil
