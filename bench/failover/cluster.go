@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"syscall"
 	"time"
@@ -52,15 +53,14 @@ func startCluster(ctx context.Context, h *host, sys System, logs string) (*clust
 	return c, c.ready(ctx)
 }
 
-// start starts the process of a node in its network namespace. ip replaces itself with the server, so the pid is the server's.
+// start starts the process of a node in its network namespace.
 func (c *cluster) start(i int) error {
 	out, err := os.OpenFile(filepath.Join(c.logs, c.system.Name+"-n"+strconv.Itoa(i+1)+".log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = out.Close() }() // the child has its own descriptor
-	args := append([]string{"netns", "exec", c.host.namespace(i), c.system.Binary()}, c.system.Args(c.layout, i)...)
-	cmd := exec.Command("ip", append(args, c.system.Flags...)...)
+	cmd := c.host.Command(i, slices.Concat([]string{c.system.Binary()}, c.system.Args(c.layout, i), c.system.Flags)...)
 	cmd.Stdout, cmd.Stderr = out, out
 	cmd.SysProcAttr = peer.KillOnExit()
 	c.nodes[i] = cmd

@@ -12,14 +12,14 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cairndb/cairn/bench/netns"
 	"github.com/cairndb/cairn/bench/peer"
 )
 
 // host simulates three machines. Each has a network namespace and a file system, so its network can be cut and its disk stopped for any server. It
 // requires root.
 type host struct {
-	name    string
-	octet   int
+	netns.Network
 	dir     string
 	mounted []string
 }
@@ -31,38 +31,14 @@ const (
 
 func newHost(dir string) (*host, error) {
 	pid := os.Getpid()
-	h := &host{name: "fo" + strconv.Itoa(pid), octet: pid % 250, dir: dir}
+	h := &host{Network: netns.Network{Name: "fo" + strconv.Itoa(pid), Subnet: "10.214." + strconv.Itoa(pid%250), Machines: peer.Nodes}, dir: dir}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, err
 	}
-	commands := [][]string{
-		{"ip", "link", "add", h.name + "b", "type", "bridge"},
-		{"ip", "addr", "add", h.address(253) + "/24", "dev", h.name + "b"},
-		{"ip", "link", "set", h.name + "b", "up"},
-	}
-	for i := range peer.Nodes {
-		ns, veth := h.namespace(i), h.link(i)
-		commands = append(commands,
-			[]string{"ip", "netns", "add", ns},
-			[]string{"ip", "link", "add", veth, "type", "veth", "peer", "name", "eth0", "netns", ns},
-			[]string{"ip", "link", "set", veth, "master", h.name + "b", "up"},
-			[]string{"ip", "-n", ns, "addr", "add", h.address(i) + "/24", "dev", "eth0"},
-			[]string{"ip", "-n", ns, "link", "set", "lo", "up"},
-			[]string{"ip", "-n", ns, "link", "set", "eth0", "up"},
-		)
-	}
-	for _, c := range commands {
-		if err := run(c...); err != nil {
-			return h, err
-		}
-	}
-	return h, nil
+	return h, h.Create()
 }
 
-func (h *host) namespace(i int) string { return h.name + "n" + strconv.Itoa(i+1) }
-func (h *host) link(i int) string      { return h.name + "v" + strconv.Itoa(i+1) }
-func (h *host) address(i int) string   { return fmt.Sprintf("10.214.%d.%d", h.octet, i+1) }
-func (h *host) disk(i int) string      { return filepath.Join(h.dir, "n"+strconv.Itoa(i+1)) }
+func (h *host) disk(i int) string { return filepath.Join(h.dir, "n"+strconv.Itoa(i+1)) }
 
 // layout gives each node an empty disk.
 func (h *host) layout() (l peer.Layout, err error) {
@@ -88,7 +64,7 @@ func (h *host) layout() (l peer.Layout, err error) {
 			return l, err
 		}
 		h.mounted = append(h.mounted, h.disk(i))
-		l.Client[i], l.Peer[i] = h.address(i)+":7400", h.address(i)+":7401"
+		l.Client[i], l.Peer[i] = h.Address(i)+":7400", h.Address(i)+":7401"
 		l.Store[i] = filepath.Join(h.disk(i), "store")
 	}
 	return l, nil
@@ -104,11 +80,7 @@ func (h *host) unmount() (err error) {
 }
 
 func (h *host) close() error {
-	err := h.unmount()
-	for i := range peer.Nodes {
-		err = errors.Join(err, run("ip", "netns", "del", h.namespace(i)))
-	}
-	return errors.Join(err, run("ip", "link", "del", h.name+"b"), os.RemoveAll(h.dir))
+	return errors.Join(h.unmount(), h.Delete(), os.RemoveAll(h.dir))
 }
 
 // run runs a command.
