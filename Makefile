@@ -95,6 +95,11 @@ bench-failover: ## time without writes after a fault of the leader's node, compa
 	@if [ "$$(id -u)" != 0 ]; then echo "SKIPPED bench-failover: requires root to create network namespaces and file systems"; exit 0; fi; \
 	cd bench && go run ./cmd/failover
 
+.PHONY: bench-postgres
+bench-postgres: ## time without writes after a fault of PostgreSQL's primary, compared with Patroni (root; 12 minutes; POSTGRES_FLAGS=-quick: 2)
+	@if [ "$$(id -u)" != 0 ]; then echo "SKIPPED bench-postgres: requires root to create network namespaces"; exit 0; fi; \
+	cd bench/postgres && go run . $(POSTGRES_FLAGS)
+
 .PHONY: bench-idle
 bench-idle: ## cost of idle ranges: CPU, frames, memory, restart, failover (10 minutes)
 	cd bench/idle && go run .
