@@ -177,6 +177,9 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 		}
 	}
 	best, wait := c.choose(f)
+	if reason := c.awaitAdoption(f); reason != "" {
+		best, wait = 0, reason
+	}
 	switch {
 	case best == f.Replica:
 		return c.open(f, own)
@@ -231,6 +234,26 @@ func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 		}
 	}
 	return best, "the copies that hold most are not complete"
+}
+
+// awaitAdoption returns what the first leader waits for if a copy has data that is older than the shard. Such data was never on a majority, so all copies must
+// answer, and only one may have it.
+func (c *Copy) awaitAdoption(f Facts) string {
+	withData := 0
+	for _, h := range c.held {
+		if h.Position != (Position{}) {
+			withData++
+		}
+	}
+	switch {
+	case f.Descriptor.ShardLeader != nil || f.Descriptor.Recovery > 0 || withData == 0:
+		return ""
+	case withData > 1:
+		return "several nodes have a database to adopt: drop the group, which keeps them, remove all but one, and create the group again"
+	case slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool { return votes(r) && !c.counts(f, base.ReplicaID(r.ReplicaId)) }):
+		return "all copies must answer before a database is adopted"
+	}
+	return ""
 }
 
 // counts reports whether the answer of a replica counts: only voters acknowledge writes.

@@ -78,7 +78,7 @@ func TestChoice(t *testing.T) {
 		"only a majority of the new voters answers":   {[]answer{{voter, 5, true}, {incoming, 5, true}, {role: voter}, {role: outgoing}}, leadership.Fence},
 		"an outgoing voter holds most":                {[]answer{{incoming, 5, true}, {outgoing, 9, true}}, leadership.Transfer},
 	} {
-		f := leadership.Facts{Descriptor: &metapb.RangeDescriptor{}, Replica: 1, Term: 7, Leads: true}
+		f := leadership.Facts{Descriptor: &metapb.RangeDescriptor{ShardLeader: &metapb.ShardLeader{Epoch: 6}}, Replica: 1, Term: 7, Leads: true}
 		var core leadership.Copy
 		for i, a := range c.answers {
 			f.Descriptor.Replicas = append(f.Descriptor.Replicas, &metapb.Replica{ReplicaId: uint64(i + 1), Role: a.role})
@@ -99,6 +99,31 @@ func TestCopyDoesNotFollowLeaderOfEarlierTerm(t *testing.T) {
 	for term, want := range map[uint64]leadership.Action{7: leadership.Follow, 8: leadership.Rest} {
 		if got := new(leadership.Copy).Next(leadership.Facts{Descriptor: d, Replica: 1, Term: term}); got.Action != want {
 			t.Errorf("term %d: got %+v, want action %d", term, got, want)
+		}
+	}
+}
+
+func TestAdoptionNeedsAllAnswersAndOneDatabase(t *testing.T) {
+	database, nothing := leadership.Held{Position: leadership.Position{Epoch: 1, Offset: 9}, Whole: true}, leadership.Held{}
+	for name, c := range map[string]struct {
+		answers []leadership.Held
+		want    leadership.Action
+	}{
+		"only a majority has answered": {[]leadership.Held{database, nothing}, leadership.Fence},
+		"all have answered":            {[]leadership.Held{database, nothing, nothing}, leadership.Propose},
+		"two have a database":          {[]leadership.Held{database, nothing, database}, leadership.Rest},
+	} {
+		f := leadership.Facts{Descriptor: &metapb.RangeDescriptor{}, Replica: 1, Term: 7, Leads: true}
+		for id := range uint64(3) {
+			f.Descriptor.Replicas = append(f.Descriptor.Replicas, &metapb.Replica{ReplicaId: id + 1, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER})
+		}
+		var core leadership.Copy
+		epoch := core.Next(f).Epoch
+		for i, h := range c.answers {
+			core.OnHeld(epoch, base.ReplicaID(i+1), h)
+		}
+		if got := core.Next(f); got.Action != c.want {
+			t.Errorf("%s: got %+v, want action %d", name, got, c.want)
 		}
 	}
 }
