@@ -26,6 +26,7 @@ type foreignServer struct {
 	SystemID                       uint64
 	Port                           int
 	ConfigFile, HBAFile, Libraries string
+	RecoveryTarget                 string // name of such a parameter, if one is set
 }
 
 // inspectForeign returns a session on the server in the adopted directory, or an error if the agent could not manage that server.
@@ -42,13 +43,18 @@ func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignS
 	}
 	f, err = queryOne[foreignServer](ctx, conn, `
 		select pg_is_in_recovery(), system_identifier, current_setting('port')::int, current_setting('config_file'), current_setting('hba_file'),
-		       current_setting('shared_preload_libraries')
+		       current_setting('shared_preload_libraries'),
+		       (select coalesce(min(name), '') from pg_settings where name ~ '^recovery_target(_lsn|_name|_time|_xid)?$' and setting <> '')
 		from pg_control_system()`)
 	_, listed := in.agent.settings.Load().Parameters["shared_preload_libraries"]
 	switch {
 	case err != nil:
 	case f.Port != in.port:
 		err = refuse("adopt: the server in %s uses port %d, but shard %d needs port %d: change listen", in.server.data, f.Port, in.id, in.port)
+	case in.checkPort() == nil:
+		err = refuse("adopt: the server in %s does not listen on %s: change its listen_addresses, and restart it", in.server.data, in.host)
+	case f.RecoveryTarget != "":
+		err = refuse("adopt: the server in %s has a %s, at which a standby would stop: remove it, and restart the server", in.server.data, f.RecoveryTarget)
 	case f.Libraries != "" && !listed && !strings.Contains(f.Libraries, "cairn"):
 		err = refuse("adopt: the server in %s loads libraries: add `shared_preload_libraries: %s` to parameters", in.server.data, f.Libraries)
 	case !f.Standby && exists(in.server.path("standby.signal")):
@@ -72,6 +78,8 @@ func (in *instance) foreignPrimary(ctx context.Context) (held shard.Held, ok boo
 	defer conn.Close(ctx)
 	if f.Standby {
 		return held, false, nil
+	} else if in.state.Load().Phase == empty { // it was told to follow, so its position must not be compared with the shard's
+		return held, false, refuse("%s is not a standby of the shard's leader: it was left alone", in.server.data)
 	}
 	err = conn.QueryRow(ctx, "select "+sqlTimeline+", "+sqlFlushed).Scan(&held.Position.Epoch, &held.Position.Offset)
 	held.Whole, held.History = true, uint64(held.Position.Epoch)-1

@@ -6,7 +6,8 @@
 //	agent.go      the calls of Cairn; start here
 //	instance.go   one copy, and its background task
 //	fence.go      stop replication, and find the position
-//	lead.go       promote, confirm, hand over
+//	lead.go       promote, and change the members
+//	yield.go      hand over
 //	primary.go    watch a primary and its lease
 //	standby.go    keep a standby streaming
 //	rebuild.go    initdb, clone, rewind

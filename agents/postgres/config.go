@@ -33,6 +33,10 @@ type Config struct {
 	PasswordFile          string `yaml:"password_file"`           // of the role with which agents and standbys connect
 	SuperuserPasswordFile string `yaml:"superuser_password_file"` // set when a database is created; optional
 
+	// Peers is the network from which agents and standbys may connect, as an address of pg_hba.conf. Default: all. With RequireTLS they must use TLS.
+	Peers      string `yaml:"peers"`
+	RequireTLS bool   `yaml:"require_tls"`
+
 	// UnresponsiveAfter is how long a primary may fail to answer before it is replaced.
 	UnresponsiveAfter time.Duration `yaml:"unresponsive_after"`
 	// Adopt names the data directories of shards that exist already. The agent never creates a database for these shards.
@@ -92,7 +96,7 @@ func parseConfig(data []byte, dir string) (c Config, err error) {
 func (c *Config) EnsureDefaults() {
 	host, _, _ := net.SplitHostPort(c.Listen)
 	c.Group, c.User, c.HTTP = cmp.Or(c.Group, "pg"), cmp.Or(c.User, "postgres"), cmp.Or(c.HTTP, net.JoinHostPort(host, "8008"))
-	c.UnresponsiveAfter = cmp.Or(c.UnresponsiveAfter, defaultUnresponsiveAfter)
+	c.Peers, c.UnresponsiveAfter = cmp.Or(c.Peers, "all"), cmp.Or(c.UnresponsiveAfter, defaultUnresponsiveAfter)
 	if installed := BinDirs(); c.BinDir == "" && len(installed) > 0 {
 		c.BinDir = installed[len(installed)-1]
 	}
@@ -111,6 +115,8 @@ func (c *Config) Validate() error {
 		"listen: %q is not the HOST:PORT at which other nodes reach this one, such as db1:5432", c.Listen)
 	_, _, err = net.SplitHostPort(c.HTTP)
 	require(err == nil, "http: %q is not HOST:PORT", c.HTTP)
+	_, _, err = net.ParseCIDR(c.Peers)
+	require(err == nil || c.Peers == "all" || c.Peers == "samenet", "peers: %q is not a network such as 10.0.0.0/8, samenet or all", c.Peers)
 	require(c.Directory != "", "directory: required, such as /var/lib/cairn-postgres")
 	require(len(c.Directory)+len("/.s.PGSQL.65535") <= maxSocketPath, "directory: %s is too long for the Unix sockets in it", c.Directory)
 	require(c.PasswordFile != "", "password_file: required; create it with `openssl rand -hex 16`, and copy it to all nodes")

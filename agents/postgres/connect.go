@@ -62,6 +62,9 @@ func (in *instance) connectReloaded(ctx context.Context) (conn *pgx.Conn, err er
 	since := time.Now()
 	in.server.signal(syscall.SIGHUP)
 	err = poll(ctx, func() (loaded bool, err error) {
+		if time.Since(since) > reloadTimeout {
+			return false, fmt.Errorf("the server has not reloaded its settings: see %s", in.server.log)
+		}
 		if conn, err = in.awaitSession(ctx); err != nil {
 			return false, err
 		}
@@ -87,8 +90,12 @@ func (in *instance) connectPeer(ctx context.Context, endpoint string) (*pgx.Conn
 // conninfo returns the connection string for this shard's server on another node.
 func (in *instance) conninfo(endpoint, name, passfile string) string {
 	host, port, _ := address(endpoint, in.id) // that node has validated it
-	return fmt.Sprintf("host=%s port=%d user=%s passfile=%s application_name=%s connect_timeout=%.0f",
+	s := fmt.Sprintf("host=%s port=%d user=%s passfile=%s application_name=%s connect_timeout=%.0f",
 		quoteOption(host), port, agentRole, quoteOption(passfile), name, queryTimeout.Seconds())
+	if in.agent.cfg.RequireTLS {
+		s += " sslmode=require"
+	}
+	return s
 }
 
 func quoteOption(value string) string {

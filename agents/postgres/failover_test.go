@@ -237,11 +237,8 @@ func TestStandbyWithoutItsWALIsCloned(t *testing.T) {
 	p := c.primary()
 	standby := c.others(p)[0]
 	standby.kill()
-	for range 6 {
-		p.exec("select pg_logical_emit_message(true, 'test', 'fill')", "select pg_switch_wal()")
-	}
-	p.exec("checkpoint", "insert into t values ('new')")
-	c.awaitOutput("shard show pg/0", "exceeded max_slot_wal_keep_size")
+	p.overflowSlots()
+	p.exec("insert into t values ('new')")
 	standby.start()
 	c.await("a healthy standby", func() error { return standby.check("/replica") })
 	standby.wantLog("the leader no longer has the WAL", 1) // it was not healthy before that
@@ -319,4 +316,58 @@ func TestTimelinesWithGaps(t *testing.T) {
 	p.killPostmaster()
 	c.successor(p).exec("insert into t values ('b')")
 	c.awaitRows("a,b")
+}
+
+func TestRewindWithoutLeadersWALClones(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.parameters["max_slot_wal_keep_size"], m.parameters["wal_keep_size"] = "48MB", "0" })
+	old := c.primary()
+	old.diverge()
+	old.kill()
+	p := c.successor(old)
+	p.overflowSlots()
+	p.exec("insert into t values ('new')")
+	old.start()
+	c.awaitRows("new")
+	old.wantLog("the leader no longer has the WAL from the fork", 1)
+}
+
+// overflowSlots writes more WAL than the slot of an absent standby may keep.
+func (m *machine) overflowSlots() {
+	m.c.Helper()
+	for range 6 {
+		m.exec("select pg_logical_emit_message(true, 'test', 'fill')", "select pg_switch_wal()")
+	}
+	m.exec("checkpoint")
+	m.c.awaitOutput("shard show pg/0", "exceeded max_slot_wal_keep_size")
+}
+
+func TestDataThatReturnsIsUsed(t *testing.T) {
+	c := startCluster(t, nil)
+	c.primary().exec("insert into t values ('a')")
+	for _, m := range c.machines {
+		m.kill()
+		c.must(os.Rename(m.path("pg/0/data"), m.path("pg/unmounted")))
+	}
+	for _, m := range c.machines {
+		m.start()
+	}
+	for _, m := range c.machines {
+		c.await("the loss", func() error { return contains(m.read("pg/agent.log"), "the data directory has disappeared") })
+	}
+	for _, m := range c.machines {
+		c.must(os.Rename(m.path("pg/unmounted"), m.path("pg/0/data")))
+	}
+	c.awaitRows("a")
+}
+
+func TestHandOverLeavesNoGapInArchive(t *testing.T) {
+	c := startCluster(t, func(m *machine) {
+		m.parameters["archive_mode"], m.parameters["archive_command"] = "on", "sleep 0.5; cp %p "+m.ownDir("archive")+"/%f"
+	})
+	old := c.primary()
+	segment := old.exec("insert into t values ('a')", "select pg_walfile_name(pg_current_wal_lsn())")
+	c.transfer(c.others(old)[0])
+	if old.read("archive/"+segment) == "" {
+		t.Errorf("the archive lacks %s", segment)
+	}
 }

@@ -75,6 +75,7 @@ const (
 	aboutProblem topic = iota // why the copy neither leads nor streams
 	aboutModule
 	aboutRestart
+	aboutSettings
 	aboutDrift
 	aboutSlots
 )
@@ -187,6 +188,9 @@ func (in *instance) checkData(ctx context.Context) error {
 	switch st := in.state.Load(); {
 	case st.Phase == absent && !in.adopts && !isEmpty(in.server.data):
 		return refuse("%s contains data that this agent has not created: move it away, or list it under adopt", in.server.data)
+	case st.Phase == lost && st.WasWhole && in.server.systemID() == st.SystemID && exists(in.server.path("PG_VERSION")):
+		in.log.Info("the data directory has returned", "path", in.server.data)
+		return errors.Join(in.update(func(s *state) { s.Phase, s.WasWhole = whole, false }), in.disconnect(ctx))
 	case !st.hasData():
 		return nil
 	case in.dataIsGone() && st.Paused:
@@ -196,10 +200,10 @@ func (in *instance) checkData(ctx context.Context) error {
 		if err := in.server.kill(ctx); err != nil {
 			return err
 		}
-		return in.update(func(s *state) { *s = state{Phase: lost, Epoch: s.Epoch, Paused: s.Paused} })
+		return in.update(func(s *state) { s.Phase, s.WasWhole, s.Attached, s.Rewinds = lost, s.Phase == whole, 0, 0 })
 	case in.server.systemID() != st.SystemID:
 		return refuse("%s belongs to another cluster (system identifier %d, not %d): move it away", in.server.data, in.server.systemID(), st.SystemID)
-	case !st.Primary && !exists(in.server.path("standby.signal")):
+	case in.promotedByHand():
 		// Its timeline may collide with one that Cairn assigns, so it must not take part in anything.
 		return errors.Join(refuse("%s was promoted by hand, and was stopped: save what you need, then delete the directory to have it copied again", in.server.data),
 			in.server.stop(ctx))
@@ -209,6 +213,11 @@ func (in *instance) checkData(ctx context.Context) error {
 
 func (in *instance) dataIsGone() bool {
 	return in.state.Load().hasData() && !exists(in.server.path("PG_VERSION"))
+}
+
+func (in *instance) promotedByHand() bool {
+	st := in.state.Load()
+	return st.hasData() && !st.Primary && !exists(in.server.path("standby.signal"))
 }
 
 // ensureRunning starts the server as a standby, unless it runs.
@@ -335,19 +344,13 @@ func (in *instance) close(ctx context.Context) error {
 
 func (in *instance) drop(ctx context.Context) error {
 	in.stopTask()
-	st := in.state.Load()
-	remove := []string{in.server.data + newSuffix}
-	if !st.Released && (st.hasData() || st.Phase == partial) {
-		in.log.Info("deleting the copy", "path", in.server.data)
-		if err := errors.Join(in.server.stop(ctx), in.update(func(s *state) { s.Phase, s.Primary = partial, false })); err != nil {
+	if st := in.state.Load(); !st.Released && (st.hasData() || st.Phase == partial) {
+		if err := in.deleteData(ctx, st); err != nil {
 			return err
 		}
-		remove = append(remove, in.server.data, in.server.data+oldSuffix, in.passfile())
 	}
-	for _, path := range append(remove, filepath.Join(in.dir, "state.json")) {
-		if err := os.RemoveAll(path); err != nil {
-			return err
-		}
+	if err := errors.Join(os.RemoveAll(in.newData().data), os.RemoveAll(filepath.Join(in.dir, "state.json"))); err != nil {
+		return err
 	}
 	in.files.Lock()
 	in.role, in.written = nil, nil
@@ -357,6 +360,26 @@ func (in *instance) drop(ctx context.Context) error {
 	defer in.mu.Unlock()
 	in.observed, in.warnings = observation{}, map[topic]string{}
 	return nil
+}
+
+// deleteData only renames a directory that may have commits which no other copy has.
+func (in *instance) deleteData(ctx context.Context, st *state) error {
+	if err := in.server.stop(ctx); err != nil {
+		return err
+	}
+	dir, id := in.server.realPath(), in.server.systemID()
+	if id != 0 && (id != st.SystemID || in.promotedByHand() || st.Async && st.Unverified && !st.Primary) {
+		kept := fmt.Sprintf("%s.cairn-kept-%d", dir, time.Now().Unix())
+		in.log.Warn("keeping the data of a dropped copy, because it may have commits that no other copy has", "path", kept)
+		if err := os.Rename(dir, kept); err != nil {
+			return err
+		}
+	}
+	in.log.Info("deleting the copy", "path", dir)
+	if err := in.update(func(s *state) { s.Phase, s.Primary = partial, false }); err != nil {
+		return err
+	}
+	return errors.Join(os.RemoveAll(dir), in.removeOldData(), os.RemoveAll(in.passfile()))
 }
 
 // observe changes the observation, and returns it.

@@ -43,6 +43,13 @@ func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
 	if err := errors.Join(in.server.markStandby(), in.ensureAgentRole(ctx, conn), ensureSlots(ctx, conn, c)); err != nil {
 		return err
 	}
+	if in.checkRule(ctx, conn, c) != nil { // the session may not have reloaded yet
+		reloaded, err := in.setRule(ctx, c, noStandby)
+		if err != nil {
+			return err
+		}
+		defer reloaded.Close(ctx)
+	}
 	p := in.watchPrimary(c)
 	if _, err := barrier(ctx, conn, c); err != nil {
 		return err
@@ -83,7 +90,7 @@ func (in *instance) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn,
 
 // markPrimary records that the server is about to lead, and gives it the rule for acknowledgements.
 func (in *instance) markPrimary(c shard.Copy) error {
-	if err := in.update(func(s *state) { s.Primary, s.Unverified, s.Attached = true, true, c.Epoch }); err != nil {
+	if err := in.update(func(s *state) { s.Primary, s.Unverified, s.Async, s.Attached = true, true, c.Async, c.Epoch }); err != nil {
 		return err
 	}
 	return in.configure(role{epoch: c.Epoch, rule: quorumRule(c)})
@@ -108,7 +115,7 @@ func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err
 		return nil, err
 	}
 	pending, err := pendingRestart(ctx, conn)
-	if err != nil {
+	if err := errors.Join(err, checkConfigFiles(ctx, conn)); err != nil {
 		return nil, err
 	}
 	// A server that has the history file of a timeline that it never reached would name that timeline as the parent of its own.
@@ -258,7 +265,6 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 
 // setRule returns a session that started after the server had loaded the rule for c.
 func (in *instance) setRule(ctx context.Context, c shard.Copy, previous string) (*pgx.Conn, error) {
-	rule := quorumRule(c)
 	if err := in.markPrimary(c); err != nil {
 		return nil, err
 	}
@@ -266,11 +272,7 @@ func (in *instance) setRule(ctx context.Context, c shard.Copy, previous string) 
 	if err != nil {
 		return nil, err
 	}
-	var loaded string
-	if err = conn.QueryRow(ctx, "show synchronous_standby_names").Scan(&loaded); err == nil && loaded != rule {
-		err = fmt.Errorf("the server has not loaded its settings: see %s", in.server.log)
-	}
-	if err == nil && previous == "" && rule != "" { // commits wait only after the checkpointer has reloaded
+	if err = in.checkRule(ctx, conn, c); err == nil && previous == "" && quorumRule(c) != "" { // commits wait only after the checkpointer has reloaded
 		_, err = conn.Exec(ctx, "checkpoint")
 	}
 	if err != nil {
@@ -279,67 +281,11 @@ func (in *instance) setRule(ctx context.Context, c shard.Copy, previous string) 
 	return conn, nil
 }
 
-// prepareYield shortens the shutdown and the promotion, while the primary still serves.
-func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
-	conn, err := p.in.connect(ctx)
-	if err != nil {
+// checkRule fails if the session has not loaded the rule for c.
+func (in *instance) checkRule(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
+	var loaded string
+	if err := conn.QueryRow(ctx, "show synchronous_standby_names").Scan(&loaded); err != nil || loaded == quorumRule(c) {
 		return err
 	}
-	defer conn.Close(ctx)
-	var lsn uint64
-	if _, err := conn.Exec(ctx, "checkpoint"); err != nil {
-		return err
-	}
-	if err := conn.QueryRow(ctx, "select "+sqlFlushed).Scan(&lsn); err != nil {
-		return err
-	}
-	return poll(ctx, func() (bool, error) {
-		senders, err := querySenders(ctx, conn)
-		s := findSender(senders, voterName(to.Replica, p.epoch))
-		if err == nil && !s.Streaming {
-			err = fmt.Errorf("the standby at %s does not stream", to.Endpoint)
-		}
-		return s.Replayed >= lsn, err
-	})
-}
-
-// yield shuts the primary down, and returns when `to` has replayed its last record. The former primary can then follow without a rewind.
-func (p *primary) yield(ctx context.Context, to shard.Member) (at shard.Position, err error) {
-	in := p.in
-	senders, timeline := *p.senders.Load(), in.status().Held.Position.Epoch
-	in.stopTask()
-	defer func() {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), queryTimeout)
-		defer cancel()
-		err = errors.Join(err, in.killPrimary(ctx)) // it may still wait for other standbys
-	}()
-	in.log.Info("handing over", "to", to.Endpoint)
-	in.server.signal(syscall.SIGINT)
-	in.server.signalAll("", syscall.SIGCONT)
-	successor, err := in.connectPeer(ctx, to.Endpoint)
-	if err != nil {
-		return at, err
-	}
-	defer successor.Close(ctx)
-	var control map[string]string
-	for control["Database cluster state"] != "shut down" {
-		in.server.awaitExit(ctx, shutdownPatience)
-		exited := !in.server.running()
-		if control, err = in.server.controlData(ctx); err != nil {
-			return at, fmt.Errorf("the shutdown has not completed: %w", err)
-		} else if exited && control["Database cluster state"] != "shut down" {
-			return at, in.server.exitError()
-		}
-		for _, s := range senders { // a standby or logical consumer that does not read holds up the shutdown
-			if s.Name != voterName(to.Replica, p.epoch) && in.server.owns(s.PID, in.server.realPath()) {
-				_ = syscall.Kill(s.PID, syscall.SIGTERM)
-			}
-		}
-	}
-	at.Epoch = timeline
-	err = poll(ctx, func() (bool, error) {
-		err := successor.QueryRow(ctx, "select (pg_last_wal_replay_lsn() - '0/0')::int8").Scan(&at.Offset)
-		return at.Offset > parseLSN(control["Latest checkpoint location"]), err
-	})
-	return at, err
+	return fmt.Errorf("the server has not loaded its settings: see %s", in.server.log)
 }

@@ -22,6 +22,8 @@ const (
 	defaultUnresponsiveAfter = 5 * time.Second
 	// queryTimeout limits connections and queries that take milliseconds on a healthy server.
 	queryTimeout = 3 * time.Second
+	// reloadTimeout ends the wait for a reload that has failed, which the server only logs.
+	reloadTimeout = 2 * time.Second
 	// stuckAfter is how long a standby may fail to stream from a reachable primary before the agent looks for the cause.
 	stuckAfter = 2 * time.Second
 	// restartAfter is how long it may fail without a known cause before it is restarted.
@@ -36,6 +38,10 @@ const (
 	confirmPatience = time.Second
 	// maxRewinds is the number of rewinds without success after which a copy is cloned. The second one helps if the first found nothing to do.
 	maxRewinds = 2
+	// maxSlotAdvance is the WAL that a standby decodes for a slot at one upkeep. It takes much less than queryTimeout.
+	maxSlotAdvance = 128 << 20
+	// archivePatience is how long a hand-over waits for the archiver before the shutdown. A broken archive must not prevent it.
+	archivePatience = 10 * time.Second
 	// maxLogBytes is the size at which a server's log is rotated. One previous file is kept.
 	maxLogBytes = 32 << 20
 	// slotDiskShare is the part of the file system that slots may fill with WAL: one in this many bytes.

@@ -10,6 +10,7 @@ import (
 	"math"
 	"net"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -98,6 +99,8 @@ func TestAlterSystemIsRevertedWithoutModule(t *testing.T) {
 	p.exec("alter system set synchronous_standby_names = ''", "select pg_reload_conf()")
 	c.awaitOutput("shard show pg/0", "reverted ALTER SYSTEM for synchronous_standby_names")
 	p.awaitValue("show synchronous_standby_names", rule)
+	p.exec("alter system set synchronous_commit = off")
+	c.awaitOutput("shard show pg/0", "synchronous_commit = off, so a failover may lose acknowledged commits")
 }
 
 func TestPausedShardIsLeftAlone(t *testing.T) {
@@ -197,6 +200,7 @@ func TestAdoptAndRelease(t *testing.T) {
 	for _, m := range c.machines {
 		m.awaitValue("select count(*) from t", "3")
 	}
+	p.exec("select pg_promote()", "insert into t values ('promoted by its owner')")
 }
 
 // Each mistake is made on the same standby in turn, and corrected.
@@ -241,9 +245,22 @@ func TestBadInputIsNamedAndLeftAlone(t *testing.T) {
 
 	m.byHand("pg_ctl", "promote", "-D", data, "--no-wait")
 	c.awaitOutput("shard show pg/0", "was promoted by hand")
-	c.must(os.Rename(data, saved))
-	c.primary().exec("insert into t values ('a')")
-	c.awaitRows("a")
+	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	c.await("the drop", func() error { return contains(m.read("pg/agent.log"), "deleting the copy") })
+	if kept, _ := filepath.Glob(data + ".cairn-kept-*/PG_VERSION"); len(kept) != 1 {
+		t.Error("the drop has deleted the data of the server that was promoted by hand")
+	}
+}
+
+func TestServerWithBrokenConfigurationDoesNotLead(t *testing.T) {
+	c := startCluster(t, nil)
+	old := c.primary()
+	broken := c.others(old)[0]
+	broken.write("pg/0/data/postgresql.conf", "work_mme = 1MB\n")
+	c.awaitOutput("shard show pg/0", "no reload has an effect: unrecognized configuration parameter")
+	_, _ = c.try("shard", "transfer", "pg/0", "--to", broken.name)
+	c.awaitOutput("shard show pg/0", "cannot lead: no reload has an effect")
+	c.successor(broken).exec("insert into t values ('a')")
 }
 
 var instances = flag.Int("instances", 10, "number of shards in TestInstancesStayBalanced")

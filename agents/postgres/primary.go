@@ -21,19 +21,20 @@ type primary struct {
 	in    *instance
 	epoch shard.Epoch
 	leads func() bool
-	rule  string // that all WAL senders are known to use; guarded by instance.calls
+
+	// Guarded by instance.calls.
+	rule      string // that all WAL senders are known to use
+	successor int    // pid of the WAL sender for the hand-over that was prepared last
 
 	open    atomic.Bool // a majority has the first record
 	fenced  atomic.Bool // the server has loaded the module
 	members atomic.Pointer[shard.Copy]
-	senders atomic.Pointer[[]sender]
 }
 
 // watchPrimary starts the task. It kills the server if that hangs or stays without a lease.
 func (in *instance) watchPrimary(c shard.Copy) *primary {
 	p := &primary{in: in, epoch: c.Epoch, leads: c.Leads, rule: quorumRule(c)}
 	p.members.Store(&c)
-	p.senders.Store(&[]sender{})
 	in.primary.Store(p)
 	in.observe(func(o *observation) { o.activity, o.Held.Position.Epoch = "leading", shard.Epoch(c.History) })
 	in.reportLostSlots()
@@ -107,6 +108,9 @@ func (p *primary) monitor(ctx context.Context) error {
 			return p.in.server.exitError()
 		case p.in.server.readPIDFile().pid != postmaster:
 			return errors.New("the server was restarted by hand")
+		case p.in.state.Load().Paused: // an operator may be stopping it
+			answered = time.Now()
+			_ = wait(ctx, tick)
 		case time.Since(answered) >= limit:
 			return fmt.Errorf("the primary was stopped because it did not answer for %s: %w", limit, err)
 		default:
@@ -122,7 +126,6 @@ func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
 	if err != nil {
 		return err
 	}
-	p.senders.Store(&senders)
 	return p.in.reportFollowers(ctx, conn, *p.members.Load(), senders)
 }
 
@@ -157,7 +160,9 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 // upkeep repairs settings and slots. Its errors are no reason to replace the primary.
 func (p *primary) upkeep(ctx context.Context, conn *pgx.Conn) {
 	module, err := p.in.inspectSettings(ctx, conn, "at its next hand-over: cairn shard transfer")
-	p.fenced.Store(module)
+	if err == nil {
+		p.fenced.Store(module)
+	}
 	if err == nil && !p.in.state.Load().Paused {
 		err = errors.Join(p.in.reconfigure(), p.renewLostSlots(ctx, conn))
 	}
@@ -169,10 +174,21 @@ func (p *primary) upkeep(ctx context.Context, conn *pgx.Conn) {
 // inspectSettings updates the warnings about the module and about parameters that need a restart, which happens at the given time.
 func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restarts string) (module bool, err error) {
 	var requests uint64
+	var unsafe string
 	if err := conn.QueryRow(ctx, `
 		select exists (select from pg_settings where name = 'cairn.lease_file'),
-		       (select coalesce(sum(xact_commit + xact_rollback), 0)::int8 from pg_stat_database)`).Scan(&module, &requests); err != nil {
+		       (select coalesce(sum(xact_commit + xact_rollback), 0)::int8 from pg_stat_database),
+		       (select coalesce(min(name || ' = ' || setting), '') from pg_file_settings
+		        where applied and name in ('synchronous_commit', 'fsync') and lower(setting) not in ('on', 'true', 'yes', '1', 'remote_apply'))`,
+	).Scan(&module, &requests, &unsafe); err != nil {
 		return false, err
+	}
+	if err := checkConfigFiles(ctx, conn); err != nil {
+		in.warn(aboutSettings, "%v", err)
+	} else if unsafe != "" {
+		in.warn(aboutSettings, "%s, so a failover may lose acknowledged commits", unsafe)
+	} else {
+		in.warn(aboutSettings, "")
 	}
 	in.observe(func(o *observation) { o.Requests = requests })
 	const holes = "without the module, a former primary can serve stale reads, and a cancelled commit can become visible before a standby has it"
@@ -198,4 +214,14 @@ func pendingRestart(ctx context.Context, conn *pgx.Conn) (names []string, err er
 	err = conn.QueryRow(ctx, `
 		select array_agg(name order by name) from pg_settings where case when source = 'command line' then name like 'max\_%' else pending_restart end`).Scan(&names)
 	return names, err
+}
+
+// checkConfigFiles returns an error that makes the server ignore all its configuration files at a reload.
+func checkConfigFiles(ctx context.Context, conn *pgx.Conn) error {
+	var problem *string
+	if err := conn.QueryRow(ctx, `
+		select min(format('%s in %s, line %s', error, sourcefile, sourceline)) from pg_file_settings where error ~ 'syntax error|unrecognized'`).Scan(&problem); err != nil || problem == nil {
+		return err
+	}
+	return fmt.Errorf("no reload has an effect: %s", *problem)
 }

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -23,7 +24,7 @@ const (
 )
 
 // localFiles belong to a node, but clones and rewinds replace them with those of the primary.
-var localFiles = []string{"postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf"}
+var localFiles = []string{"postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf", "server.crt", "server.key"}
 
 // initdb creates the shard's first copy.
 func (in *instance) initdb(ctx context.Context) error {
@@ -64,6 +65,9 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 			return err
 		}
 	}
+	if err := errors.Join(os.RemoveAll(s.newData().data), s.checkSpace(ctx)); err != nil {
+		return err
+	}
 	s.log.Info("cloning the leader", "reason", reason, "leader", s.copy.Leader.Endpoint)
 	s.observe(func(o *observation) { o.activity = "cloning" })
 	next := s.newData()
@@ -99,10 +103,28 @@ func (s *standby) floor(ctx context.Context) (shard.Position, error) {
 	}
 }
 
-func (s *standby) baseBackup(ctx context.Context, to server, bytesPerSecond int64) error {
-	if err := os.RemoveAll(to.data); err != nil {
+// checkSpace refuses a clone that would fail only after it has copied everything, or would fill the disk of other shards.
+func (s *standby) checkSpace(ctx context.Context) error {
+	dir := s.server.realPath()
+	var disk syscall.Statfs_t
+	var inside, outside syscall.Stat_t
+	if err := errors.Join(syscall.Statfs(filepath.Dir(dir), &disk), syscall.Stat(filepath.Dir(dir), &outside)); err != nil {
+		return refuse("cannot clone into %s: %w", dir, err)
+	}
+	if syscall.Stat(dir, &inside) == nil && inside.Dev != outside.Dev {
+		return refuse("cannot clone into %s, which is a mount point: use a directory below it", dir)
+	}
+	var needed uint64
+	if err := s.leader.conn.QueryRow(ctx, "select sum(pg_database_size(oid))::int8 from pg_database").Scan(&needed); err != nil {
 		return err
 	}
+	if free := disk.Bavail * uint64(disk.Bsize); free < needed {
+		return refuse("a clone needs %d MiB beside %s, and %d MiB are free: make room, or delete that directory", needed>>20, dir, free>>20)
+	}
+	return nil
+}
+
+func (s *standby) baseBackup(ctx context.Context, to server, bytesPerSecond int64) error {
 	if _, err := s.server.run(ctx, "pg_basebackup", "--pgdata", to.data, "--dbname", s.toolConninfo(), "--no-password", "--checkpoint=fast", "--no-manifest",
 		"--wal-method=stream", "--slot", slotName(s.copy.Replica), fmt.Sprintf("--max-rate=%dk", min(max(bytesPerSecond>>10, 32), 1<<20))); err != nil {
 		return err
@@ -145,7 +167,7 @@ func (s *standby) fetchConfig(ctx context.Context, to server) error {
 }
 
 func (in *instance) newData() server {
-	return server{bin: in.server.bin, data: in.server.data + newSuffix}
+	return server{bin: in.server.bin, data: in.server.realPath() + newSuffix}
 }
 
 // install replaces the data directory of a stopped server.
@@ -154,25 +176,26 @@ func (in *instance) install(next server, p phase) error {
 	if err := errors.Join(writeFiles(next, readFiles(in.server)), next.markStandby()); err != nil {
 		return err
 	}
-	old := in.server.data + oldSuffix
-	if previous := in.state.Load().SystemID; previous != 0 && previous != id {
-		old = fmt.Sprintf("%s.cairn-%d", in.server.data, previous)
+	dir := in.server.realPath()
+	old := dir + oldSuffix
+	if previous := in.server.systemID(); previous != 0 && previous != id {
+		old = fmt.Sprintf("%s.cairn-kept-%d", dir, time.Now().Unix())
 		in.observe(func(o *observation) { o.SetAside = "a database that the leader does not have is in " + old })
 	}
 	if err := os.RemoveAll(old); err != nil {
 		return err
 	}
-	if err := os.Rename(in.server.data, old); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := os.Rename(dir, old); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	if err := errors.Join(os.Rename(next.data, in.server.data), syncDir(filepath.Dir(in.server.data))); err != nil {
+	if err := errors.Join(os.Rename(next.data, dir), syncDir(filepath.Dir(dir))); err != nil {
 		return err
 	}
 	in.forgetWritten()
-	return in.update(func(s *state) { s.Phase, s.SystemID, s.Attached, s.Rewinds = p, id, 0, 0 })
+	return in.update(func(s *state) { s.Phase, s.SystemID, s.Attached, s.Rewinds, s.WasWhole = p, id, 0, 0, false })
 }
 
-func (in *instance) removeOldData() error { return os.RemoveAll(in.server.data + oldSuffix) }
+func (in *instance) removeOldData() error { return os.RemoveAll(in.server.realPath() + oldSuffix) }
 
 // forgetWritten is called after the agent has replaced postgresql.auto.conf.
 func (in *instance) forgetWritten() {
@@ -207,8 +230,16 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 		return fmt.Errorf("the copy is on timeline %d, and the leader on the earlier timeline %d", at.Epoch, s.source.Timeline)
 	case s.state.Load().Paused:
 		return errPaused
+	}
+	from := s.forkPoint(at.Epoch)
+	if err := s.setAside(from, at); err != nil {
+		return refusal{err}
+	}
+	switch {
 	case s.state.Load().Rewinds >= maxRewinds:
 		return s.clone(ctx, "rewinds have not helped")
+	case s.leaderLacks(ctx, from): // pg_rewind would succeed, and the server would wait for it indefinitely
+		return s.clone(ctx, "the leader no longer has the WAL from the fork at "+formatLSN(from))
 	}
 	s.log.Info("rewinding", "timeline", at.Epoch, "lsn", formatLSN(at.Offset), "leader_timeline", s.source.Timeline)
 	s.observe(func(o *observation) { o.activity = "rewinding" })
@@ -217,9 +248,6 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 	}
 	if err := s.stop(ctx, "rewind"); err != nil {
 		return err
-	}
-	if err := s.setAside(at); err != nil {
-		return refusal{err}
 	}
 	err := s.update(func(s *state) {
 		if s.Phase == whole {
@@ -241,6 +269,17 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 		return progress("cloning")
 	}
 	return errors.Join(progress("starting after the rewind"), s.update(func(s *state) { s.Phase = recovering }))
+}
+
+// forkPoint returns the LSN up to which a timeline of this copy and that of the leader have the same WAL.
+func (s *standby) forkPoint(timeline shard.Epoch) uint64 {
+	history, _ := os.ReadFile(s.server.path("pg_wal", historyName(timeline))) // timeline 1 has none
+	for t := timeline; t > 0; t-- {
+		if lsn := min(fork(string(history), timeline, t), fork(s.source.History, s.source.Timeline, t)); lsn > 0 {
+			return lsn
+		}
+	}
+	return 0
 }
 
 // checkpointAfterPromotion makes the primary's control file name its timeline. Before that, pg_rewind would find nothing to do.
@@ -269,11 +308,10 @@ func (in *instance) checkpointOwnTimeline(ctx context.Context, timeline shard.Ep
 }
 
 // setAside saves the WAL that a rewind discards, if it may contain acknowledged commits.
-func (s *standby) setAside(at shard.Position) error {
+func (s *standby) setAside(from uint64, at shard.Position) error {
 	if !s.copy.Async {
 		return nil
 	}
-	from := fork(s.source.History, s.source.Timeline, at.Epoch)
 	dir := filepath.Join(s.dir, "set-aside", fmt.Sprintf("%d-%X", at.Epoch, at.Offset))
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err

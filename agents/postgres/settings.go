@@ -60,7 +60,8 @@ func (s *Settings) validate() error {
 	var errs []error
 	for _, name := range slices.Sorted(maps.Keys(s.Parameters)) {
 		lower := strings.ToLower(name)
-		if _, fixed := fixedParameters[lower]; fixed || slices.Contains(roleParameters, lower) || strings.HasPrefix(lower, "cairn.") {
+		if _, fixed := fixedParameters[lower]; fixed || slices.Contains(roleParameters, lower) || strings.HasPrefix(lower, "cairn.") ||
+			strings.HasPrefix(lower, "recovery_target") {
 			errs = append(errs, fmt.Errorf("parameters: %s is set by the agent: remove it", name))
 		} else if !parameterName.MatchString(name) || strings.HasPrefix(lower, "include") || strings.ContainsAny(s.Parameters[name], "\r\n\x00") {
 			errs = append(errs, fmt.Errorf("parameters: %q is not a name with a value on one line", name))
@@ -188,7 +189,9 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 		p["cairn.epoch"], p["synchronous_standby_names"] = fmt.Sprint(r.epoch), r.rule
 	}
 	if st.Released {
-		delete(p, "cairn.epoch")
+		maps.DeleteFunc(p, func(name, value string) bool {
+			return name == "cairn.epoch" || name == "restart_after_crash" || name == "restore_command" || value == noStandby
+		})
 		return p
 	}
 	if a.module != "" {
@@ -261,10 +264,15 @@ func (in *instance) writeHBA(path string) (changed bool, err error) {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return false, err
 	}
+	kind := "host"
+	if in.agent.cfg.RequireTLS {
+		kind = "hostssl"
+	}
 	rules := slices.Concat([]string{
 		"# BEGIN cairn-postgres: change these rules in its configuration file",
 		fmt.Sprintf("local all,replication %q peer", in.agent.superuser),
-		fmt.Sprintf("host all,replication %s all scram-sha-256", agentRole), // fencing relies on the password: see writePassfile
+		fmt.Sprintf("%s all,replication %s %s scram-sha-256", kind, agentRole, in.agent.cfg.Peers), // fencing relies on the password: see writePassfile
+		fmt.Sprintf("host all,replication %s all reject", agentRole),
 	}, in.agent.settings.Load().HBA, []string{"# END cairn-postgres\n"})
 	return writeFile(path, strings.Join(rules, "\n")+hbaBlock.ReplaceAllString(string(old), ""))
 }

@@ -64,13 +64,14 @@ func (p *primary) renewLostSlots(ctx context.Context, conn *pgx.Conn) error {
 type logicalSlot struct {
 	Name, Plugin, Database string
 	Confirmed              uint64
+	Lost                   bool
 	Segment                string // name of the first WAL file that it needs, without the timeline; only on a primary
 }
 
 func queryLogicalSlots(ctx context.Context, conn *pgx.Conn) ([]logicalSlot, error) {
 	return queryAll[logicalSlot](ctx, conn, `
-		select slot_name, plugin, database, (confirmed_flush_lsn - '0/0')::int8,
-		       case when pg_is_in_recovery() then '' else substr(pg_walfile_name(restart_lsn + 1), 9) end
+		select slot_name, plugin, database, (confirmed_flush_lsn - '0/0')::int8, coalesce(wal_status = 'lost', true),
+		       case when pg_is_in_recovery() then '' else coalesce(substr(pg_walfile_name(restart_lsn + 1), 9), '') end
 		from pg_replication_slots where not temporary and confirmed_flush_lsn is not null and (pg_is_in_recovery() or wal_status <> 'lost')`)
 }
 
@@ -89,7 +90,7 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 	}
 	for _, c := range copies {
 		i := slices.IndexFunc(originals, func(o logicalSlot) bool { return o.Name == c.Name && o.Plugin == c.Plugin && o.Database == c.Database })
-		if i < 0 {
+		if i < 0 || c.Lost {
 			_, err = local.Exec(ctx, "select pg_drop_replication_slot($1)", c.Name)
 		} else {
 			err = s.advanceSlot(ctx, c, originals[i].Confirmed)
@@ -99,10 +100,16 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 			return nil, err
 		}
 	}
+	fits := false // otherwise the server would not start
+	if err := local.QueryRow(ctx, `
+		select current_setting('wal_level') = 'logical' and count(*) + $1 <= current_setting('max_replication_slots')::int from pg_replication_slots`,
+		len(originals)).Scan(&fits); err != nil {
+		return nil, err
+	}
 	files, s.missingSlots = map[string][]byte{}, nil
 	for _, o := range originals {
 		s.missingSlots = append(s.missingSlots, o.Name)
-		if len(s.server.walFiles("????????"+o.Segment)) == 0 { // the consumer has to catch up first
+		if !fits || len(s.server.walFiles("????????"+o.Segment)) == 0 { // without that WAL, the consumer has to catch up first
 			continue
 		}
 		var file []byte
@@ -128,7 +135,7 @@ func (s *standby) advanceSlot(ctx context.Context, slot logicalSlot, to uint64) 
 		return err
 	}
 	defer conn.Close(ctx)
-	_, err = conn.Exec(ctx, "select pg_replication_slot_advance($1, $2::pg_lsn)", slot.Name, formatLSN(to))
+	_, err = conn.Exec(ctx, "select pg_replication_slot_advance($1, $2::pg_lsn)", slot.Name, formatLSN(min(to, slot.Confirmed+maxSlotAdvance)))
 	return err
 }
 

@@ -16,9 +16,12 @@ type standby struct {
 	*instance
 	copy          shard.Copy
 	local, leader session
+	started       time.Time
 
 	source     source    // as of the last step that did not find the copy streaming
 	stuckSince time.Time // since when the leader is ready, and the attached copy does not stream
+	replayed   uint64    // as of the last sample
+	replayedAt time.Time // when that has last changed, or was unknown
 	upkept     time.Time
 	restarting bool // it holds the leader's restart lock
 }
@@ -55,7 +58,7 @@ func (in *instance) follow(ctx context.Context, c shard.Copy) error {
 	if err != nil {
 		return err
 	}
-	s := &standby{instance: in, copy: c}
+	s := &standby{instance: in, copy: c, started: time.Now()}
 	s.local.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connect(ctx) }
 	s.leader.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connectPeer(ctx, c.Leader.Endpoint) }
 	in.startTask(c, s.run)
@@ -159,6 +162,9 @@ func (s *standby) sample(ctx context.Context) bool {
 			       coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::int8, coalesce(latest_end_lsn - '0/0', 0)::int8
 			from (select) one left join pg_stat_wal_receiver on true`, slotName(s.copy.Replica)).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard)
 	}
+	if err != nil || r.Replayed != s.replayed {
+		s.replayed, s.replayedAt = r.Replayed, time.Now()
+	}
 	streaming := err == nil && r.Streaming && r.Timeline == s.source.Timeline
 	s.observe(func(o *observation) {
 		o.activity, o.streaming = "connecting", streaming && s.state.Load().Phase == whole
@@ -192,7 +198,7 @@ func (s *standby) inspectSource(ctx context.Context) error {
 
 // create gets the files of a copy that has none.
 func (s *standby) create(ctx context.Context) error {
-	if st := s.state.Load(); st.Phase != partial && s.adopts && !isEmpty(s.server.data) {
+	if st := s.state.Load(); st.SystemID == 0 && st.Phase != partial && s.adopts && !isEmpty(s.server.data) {
 		return s.adoptStandby(ctx)
 	}
 	return s.clone(ctx, "the copy is "+string(s.state.Load().Phase))
@@ -205,7 +211,9 @@ func (s *standby) attach(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if s.diverged(at) {
+		if s.diverged(at) && !s.diverged(shard.Position{Epoch: at.Epoch, Offset: s.replayed}) && s.lastStart.Before(s.started) {
+			return errors.Join(progress("restarting"), s.stop(ctx, "its WAL may end within a record")) // afterwards only complete records count
+		} else if s.diverged(at) {
 			return s.rewind(ctx, at)
 		}
 	}
@@ -245,7 +253,9 @@ func (s *standby) diagnose(ctx context.Context) error {
 		return s.rewind(ctx, at)
 	case s.leaderLacks(ctx, at.Offset):
 		return s.clone(ctx, "the leader no longer has the WAL from "+formatLSN(at.Offset))
-	case time.Since(s.stuckSince) > restartAfter || s.server.newestHistory() > at.Epoch+1 && at.Epoch < s.source.Timeline:
+	case time.Since(s.replayedAt) < stuckAfter:
+		return progress("replaying its local WAL")
+	case time.Since(s.replayedAt) > restartAfter && time.Since(s.stuckSince) > restartAfter || s.server.newestHistory() > at.Epoch+1 && at.Epoch < s.source.Timeline:
 		s.stuckSince = time.Time{} // a standby keeps its target timeline until it restarts, even if the leader is on another branch
 		return errors.Join(progress("restarting"), s.stop(ctx, "it does not stream"))
 	}
@@ -297,7 +307,7 @@ func (s *standby) onStreaming(ctx context.Context) error {
 	if time.Since(s.upkept) >= upkeepInterval {
 		s.upkept = time.Now()
 		if err := s.upkeep(ctx); err != nil && ctx.Err() == nil {
-			s.log.Info("upkeep of the standby failed", "error", err)
+			s.log.Debug("upkeep of the standby failed", "error", err)
 		}
 	}
 	return nil
@@ -327,7 +337,10 @@ func (s *standby) upkeep(task context.Context) error {
 		return errors.Join(err, s.reconfigure())
 	}
 	slots, err := s.syncSlots(ctx, local, leader)
-	if err := errors.Join(err, s.reconfigure()); err != nil {
+	if err != nil && !leader.IsClosed() {
+		s.warn(aboutSlots, "logical slots may not survive a failover to this standby: %v", err)
+	}
+	if err := s.reconfigure(); err != nil {
 		return err
 	}
 	if ok, err := s.lockRestart(ctx, leader, mayRestart && (pending || len(slots) > 0)); !ok {

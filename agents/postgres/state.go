@@ -37,10 +37,12 @@ type state struct {
 	Attached shard.Epoch // at this epoch, the copy's WAL was found to be a prefix of the primary's
 	Floor    shard.Position
 	SystemID uint64 // of the data directory
+	WasWhole bool   // a lost copy is whole again if its directory returns, for example with a volume that is mounted late
 	Rewinds  int    // since the copy was cloned or whole
 
 	Primary    bool // the server may be running as a primary
 	Unverified bool // it was a primary, and may have commits that no other copy has
+	Async      bool // such commits may have been acknowledged
 	Paused     bool
 	Released   bool // handed back to the operator
 

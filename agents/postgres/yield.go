@@ -1,0 +1,103 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// prepareYield shortens the shutdown and the promotion, and checks the successor, while the primary still serves.
+func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
+	successor, err := p.in.connectPeer(ctx, to.Endpoint)
+	if err != nil {
+		return err
+	}
+	defer successor.Close(ctx)
+	conn, err := p.in.connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close(ctx)
+	archived, cancel := context.WithTimeout(ctx, archivePatience)
+	defer cancel()
+	_ = poll(archived, func() (bool, error) { return !p.in.server.archiving(), nil })
+	if _, err := conn.Exec(ctx, "checkpoint"); err != nil {
+		return err
+	}
+	var lsn uint64
+	if err := conn.QueryRow(ctx, "select "+sqlFlushed).Scan(&lsn); err != nil {
+		return err
+	}
+	return poll(ctx, func() (bool, error) {
+		senders, err := querySenders(ctx, conn)
+		s := findSender(senders, voterName(to.Replica, p.epoch))
+		if p.successor = s.PID; err == nil && !s.Streaming {
+			err = fmt.Errorf("the standby at %s does not stream", to.Endpoint)
+		}
+		return s.Replayed >= lsn, err
+	})
+}
+
+// yield shuts the primary down, and returns when `to` has replayed its last record. The former primary can then follow without a rewind.
+func (p *primary) yield(ctx context.Context, to shard.Member) (shard.Position, error) {
+	in := p.in
+	in.stopTask()
+	in.log.Info("handing over", "to", to.Endpoint)
+	at, err := p.shutDown(ctx, to)
+	if err == nil && in.server.running() && in.server.archiving() { // it writes nothing any more, and no other server would archive these segments
+		pid := in.server.readPIDFile().pid
+		time.AfterFunc(stopTimeout, func() {
+			if in.server.readPIDFile().pid == pid {
+				in.server.signal(syscall.SIGQUIT)
+			}
+		})
+	} else {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), queryTimeout)
+		defer cancel()
+		if err = errors.Join(err, in.killPrimary(ctx)); err != nil { // it may still wait for other standbys
+			return at, err
+		}
+	}
+	in.lastStart = time.Time{}
+	return at, in.update(func(s *state) { s.Primary, s.Unverified = false, false })
+}
+
+func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Position, err error) {
+	server := p.in.server
+	server.signal(syscall.SIGINT)
+	server.signalAll("", syscall.SIGCONT)
+	successor, err := p.in.connectPeer(ctx, to.Endpoint)
+	if err != nil {
+		return at, err
+	}
+	defer successor.Close(ctx)
+	var control map[string]string
+	for done := false; !done; {
+		server.awaitExit(ctx, shutdownPatience)
+		exited := !server.running()
+		if control, err = server.controlData(ctx); err != nil {
+			return at, fmt.Errorf("the shutdown has not completed: %w", err)
+		}
+		if done = control["Database cluster state"] == "shut down"; exited && !done {
+			return at, server.exitError()
+		}
+		server.signalAll("walsender", syscall.SIGTERM, p.successor) // a standby or logical consumer that does not read holds up the shutdown
+	}
+	at.Epoch = p.in.status().Held.Position.Epoch
+	err = poll(ctx, func() (bool, error) {
+		err := successor.QueryRow(ctx, "select (pg_last_wal_replay_lsn() - '0/0')::int8").Scan(&at.Offset)
+		return at.Offset > parseLSN(control["Latest checkpoint location"]), err
+	})
+	return at, err
+}
+
+// archiving reports whether WAL segments wait for the archiver.
+func (s server) archiving() bool {
+	ready, _ := filepath.Glob(s.path("pg_wal", "archive_status", "*.ready")) // the pattern is valid
+	return len(ready) > 0
+}
