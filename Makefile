@@ -178,14 +178,23 @@ jepsen-shards: build ## test the shards of a database with all faults and more t
 	go build -trimpath -o bin/jepsen ./cmd/jepsen
 	bin/jepsen run --for 700s --database mixed --nemesis $(JEPSEN_NEMESIS) --min-operations 1000000 --report out/jepsen/$(JEPSEN_NAME)-shards
 
+JEPSEN_POSTGRES = bin/jepsen run --database postgres --nodes 3 --clients 12 --min-rate 50 --min-quiet-rate 20
+
+.PHONY: jepsen-postgres
+jepsen-postgres: ## test PostgreSQL with each fault, then with pairs of faults, and more than 200,000 transactions (root, PostgreSQL; 12 minutes)
+	go build -trimpath -o bin/jepsen ./cmd/jepsen
+	$(JEPSEN_POSTGRES) --for 300s --nemesis postgres,kill-all,pause-all --min-operations 200000 --report out/jepsen/$(JEPSEN_NAME)-postgres
+	$(JEPSEN_POSTGRES) --for 200s --nemesis postgres --mix --report out/jepsen/$(JEPSEN_NAME)-postgres-pairs
+
 .PHONY: jepsen-quick
-jepsen-quick: build ## test a cluster of processes with random faults, splits, membership changes, watches, leases and shards for eight minutes (root)
+jepsen-quick: build ## test a cluster of processes with random faults, splits, membership changes, watches, leases, shards and PostgreSQL for nine minutes (root)
 	go build -trimpath -o bin/jepsen ./cmd/jepsen
 	bin/jepsen run --for 130s --workload register,set,append,bank,monotonic,liveness --nemesis $(JEPSEN_NEMESIS) --report out/jepsen/$(JEPSEN_NAME)
 	bin/jepsen run --for 50s --workload spread,spread-append,spread-bank --mix --nemesis splits-merges,kill-one,halves --report out/jepsen/$(JEPSEN_NAME)-ranges
 	bin/jepsen run --for 60s --workload register,spread,placement,liveness --nemesis decommission-leader,rolling,fail-one,moves --report out/jepsen/$(JEPSEN_NAME)-members
 	bin/jepsen run --for 50s --workload watch,spread-watch,lock,spread-lock --clients 60 --nemesis kill-leader,pause-leader,splits-merges --report out/jepsen/$(JEPSEN_NAME)-watch
 	bin/jepsen run --for 60s --database mixed --clients 12 --nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,restart-agent --report out/jepsen/$(JEPSEN_NAME)-shards
+	$(JEPSEN_POSTGRES) --for 50s --nemesis pg-kill-machine,pg-pause-machine,pg-isolate,pg-disk-full --report out/jepsen/$(JEPSEN_NAME)-postgres
 
 .PHONY: clean
 clean: ## delete all build output

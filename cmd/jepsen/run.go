@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -35,6 +36,7 @@ type runFlags struct {
 	seed                  uint64
 	report, output        string
 	binary, database      string
+	flaw                  string
 	rate, quiet           float64
 	recovery              time.Duration
 	logger                *slog.Logger
@@ -68,8 +70,9 @@ then under each nemesis in turn. The history of each stage is checked. Nemeses t
 	fs.IntVar(&f.clients, "clients", 30, "number of clients, divided among the workloads")
 	fs.DurationVar(&f.length, "for", 10*time.Minute, "`LENGTH` of the run, excluding checks and slow recoveries")
 	fs.StringSliceVar(&f.workloads, "workload", []string{"all"}, "`NAMES` of workloads, which run concurrently, or all")
-	fs.StringSliceVar(&f.nemeses, "nemesis", []string{"all"}, "`NAMES` or classes (F01) of nemeses, all, or none")
-	fs.StringVar(&f.database, "database", "", "run the spread workloads on the shards of shardkv; `MODE` is embedded, agent (a process beside each node) or mixed")
+	fs.StringSliceVar(&f.nemeses, "nemesis", []string{"all"}, "`NAMES` or classes (F01) of nemeses, all, or none; with PostgreSQL, all is the same as postgres: the nemeses pg-*")
+	fs.StringVar(&f.database, "database", "", "run the spread workloads on the shards of a database; `MODE` is postgres or, for shardkv, embedded, agent (a process beside each node) or mixed")
+	fs.StringVar(&f.flaw, "flaw", "", "weaken PostgreSQL to see the run fail; `NAME` is no-module or local-commit")
 	fs.BoolVar(&f.mix, "mix", false, "inject pairs of nemeses instead of one after the other")
 	fs.Uint64Var(&f.seed, "seed", 0, "`SEED` of all random choices, such as order, durations and target nodes (default: the time)")
 	fs.StringVar(&f.report, "report", "", "`DIR` of the report (default: out/jepsen/ and the time)")
@@ -119,16 +122,23 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 	if f.rate <= 0 || f.quiet <= 0 || f.recovery <= 0 {
 		problems = append(problems, errors.New("--min-rate, --min-quiet-rate and --max-recovery must be above 0: an idle run must not pass"))
 	}
-	if !slices.Contains([]jepsen.Database{"", jepsen.Embedded, jepsen.Agent, jepsen.Mixed}, jepsen.Database(f.database)) {
-		problems = append(problems, fmt.Errorf("unknown --database %s: use embedded, agent or mixed", f.database))
+	database := jepsen.Database(f.database)
+	if !slices.Contains([]jepsen.Database{"", jepsen.Embedded, jepsen.Agent, jepsen.Mixed, jepsen.Postgres}, database) {
+		problems = append(problems, fmt.Errorf("unknown --database %s: use embedded, agent, mixed or postgres", f.database))
+	}
+	if f.flaw != "" && (database != jepsen.Postgres || !slices.Contains([]jepsen.Flaw{jepsen.NoModule, jepsen.LocalCommit}, jepsen.Flaw(f.flaw))) {
+		problems = append(problems, fmt.Errorf("invalid --flaw %s: use no-module or local-commit, with --database postgres", f.flaw))
+	}
+	if database == jepsen.Postgres && slices.Equal(f.nemeses, []string{"all"}) {
+		f.nemeses = []string{string(jepsen.Servers)}
 	}
 	if f.database != "" && slices.Contains(f.workloads, "all") {
-		f.workloads = jepsen.ShardWorkloads()
+		f.workloads = database.Workloads()
 	}
 	ks, err := kinds(f.workloads)
 	for _, k := range ks {
-		if f.database != "" && !slices.Contains(jepsen.ShardWorkloads(), k.Name) {
-			problems = append(problems, fmt.Errorf("--workload %s cannot run on shards: use %s", k.Name, strings.Join(jepsen.ShardWorkloads(), ", ")))
+		if f.database != "" && !slices.Contains(database.Workloads(), k.Name) {
+			problems = append(problems, fmt.Errorf("--workload %s cannot run on shards: use %s", k.Name, strings.Join(database.Workloads(), ", ")))
 		}
 	}
 	if err != nil {
@@ -145,12 +155,8 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 	return ks, nil
 }
 
-func (f *runFlags) run(ctx context.Context, out io.Writer) error {
-	ks, err := f.check()
-	if err != nil {
-		return err
-	}
-	var missing map[jepsen.Capability]string
+// missing returns the capabilities that this machine or this run lacks, with the reasons.
+func (f *runFlags) missing(ks []linearizability.Kind) (missing map[jepsen.Capability]string) {
 	if !f.loopback {
 		missing = jepsen.MissingCapabilities()
 	} else {
@@ -159,17 +165,35 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 	if !slices.ContainsFunc(ks, func(k linearizability.Kind) bool { return k.SplitKey != nil }) {
 		missing[jepsen.Ranges] = "no workload uses a keyspace with many ranges"
 	}
-	if f.database == "" {
-		missing[jepsen.Shards] = "needs --database"
-	} else {
+	database := jepsen.Database(f.database)
+	if database != "" {
 		missing[jepsen.Ranges] = "shards do not split"
 	}
-	if f.database == "" || jepsen.Database(f.database) == jepsen.Embedded {
+	if database == "" || database == jepsen.Postgres {
+		missing[jepsen.Shards] = "needs --database embedded, agent or mixed"
+	}
+	if database != jepsen.Agent && database != jepsen.Mixed {
 		missing[jepsen.Agents] = "needs --database agent or mixed"
 	}
+	if database != jepsen.Postgres {
+		missing[jepsen.Servers] = "needs --database postgres"
+	}
+	return missing
+}
+
+func (f *runFlags) run(ctx context.Context, out io.Writer) error {
+	ks, err := f.check()
+	if err != nil {
+		return err
+	}
+	missing := f.missing(ks)
 	nemeses, skipped, err := jepsen.Select(f.nemeses, missing)
 	if err != nil {
 		return usagef("--nemesis: %w", err)
+	}
+	if why := cmp.Or(missing[jepsen.Namespaces], missing[jepsen.Servers]); why != "" && jepsen.Database(f.database) == jepsen.Postgres {
+		fmt.Fprintf(out, "SKIPPED --database postgres: %s\n", why)
+		return nil
 	}
 	if why, lacks := missing[jepsen.Namespaces]; lacks && !f.loopback {
 		fmt.Fprintf(out, "skipped: %s: %d nemeses were not run; use --loopback to run those that need no namespaces\n",
@@ -205,7 +229,9 @@ func (f *runFlags) start(ctx context.Context, dir string, o jepsen.Options) (rep
 		return nil, fmt.Errorf("report: %w", err)
 	}
 	stores := filepath.Join(dir, "cluster")
-	c, err := jepsen.Start(ctx, jepsen.Config{Nodes: f.nodes, Dir: stores, Binary: f.binary, Loopback: f.loopback, Database: jepsen.Database(f.database), Logger: f.logger})
+	c, err := jepsen.Start(ctx, jepsen.Config{
+		Nodes: f.nodes, Dir: stores, Binary: f.binary, Loopback: f.loopback, Database: jepsen.Database(f.database), Flaw: jepsen.Flaw(f.flaw), Logger: f.logger,
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -9,7 +9,6 @@ import (
 
 	goclient "github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/shard"
 )
 
 // An appClient behaves like an application: it uses Cairn's Go client, with a timeout of one second per call. Planned operations, such as a drain,
@@ -74,7 +73,7 @@ func (k *appClient) work(i int) {
 		var err error
 		what := "a put"
 		if k.group != nil && i%2 == 1 {
-			err = k.group.probe(call, shard.ID(n%groupShards))
+			err = k.group.probe(call, k.group.shards[n%len(k.group.shards)])
 		} else if n%2 == 0 {
 			_, err = k.client.Put(call, key, fmt.Append(nil, n))
 		} else {

@@ -14,7 +14,7 @@ const Namespaces Capability = "namespaces"
 
 // AllNemeses returns all nemeses.
 func AllNemeses() []Nemesis {
-	return slices.Concat(killNemeses(), pauseNemeses(), partitionNemeses(), linkNemeses(), clockNemeses(), diskNemeses(), membershipNemeses(), copyNemeses(), rangeNemeses(), shardNemeses())
+	return slices.Concat(killNemeses(), pauseNemeses(), partitionNemeses(), linkNemeses(), clockNemeses(), diskNemeses(), membershipNemeses(), copyNemeses(), rangeNemeses(), shardNemeses(), postgresNemeses())
 }
 
 // MissingCapabilities tests which capabilities this machine lacks, and returns them with the reasons.
@@ -26,13 +26,16 @@ func MissingCapabilities() map[Capability]string {
 	if err := tryTap(); err != nil {
 		missing[Tap] = err.Error()
 	}
+	if err := findPostgres(); err != nil {
+		missing[Servers] = err.Error()
+	}
 	return missing
 }
 
 // MissingOnLoopback returns the missing capabilities of a cluster without namespaces.
 func MissingOnLoopback() map[Capability]string {
 	const why = "nodes run on the loopback interface"
-	return map[Capability]string{Namespaces: why, Tap: why}
+	return map[Capability]string{Namespaces: why, Tap: why, Servers: why}
 }
 
 // tryNamespaces creates and removes a namespace and a bridge.

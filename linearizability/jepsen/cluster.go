@@ -28,6 +28,7 @@ type Config struct {
 	// Loopback runs all nodes on the loopback interface. This needs no root privileges, but links cannot be cut.
 	Loopback bool
 	Database Database
+	Flaw     Flaw
 	Logger   *slog.Logger
 }
 
@@ -39,6 +40,7 @@ type Cluster struct {
 	logger      *slog.Logger
 	splits      splitState
 	group       *shardGroup   // nil without a database
+	sql         *sqlClient    // the group's client; nil without PostgreSQL
 	sockets     string        // directory with short links to the nodes' directories
 	spare       *Node         // joins only in the nemesis join-one
 	concurrent  atomic.Bool   // concurrent nemeses are active
@@ -111,7 +113,7 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	if err := c.setPolicy(ctx); err != nil || cfg.Database == "" {
 		return c, err
 	}
-	return c, c.createShardGroup(ctx)
+	return c, c.createShardGroup(ctx, cfg)
 }
 
 // build builds a command of this module into dir, and returns its path.
@@ -274,11 +276,14 @@ func (c *Cluster) allNodes() []*Node {
 	return append(slices.Clone(c.Nodes), c.spare)
 }
 
-// processes returns all nodes and their agents.
+// processes returns all nodes, and the processes of their databases.
 func (c *Cluster) processes() (out []*Node) {
 	for _, n := range c.allNodes() {
 		if out = append(out, n); n.agent != nil {
 			out = append(out, n.agent)
+		}
+		if n.machine != nil {
+			out = append(out, n.postgresLogs()...)
 		}
 	}
 	return out
@@ -342,14 +347,14 @@ func (c *Cluster) Findings() (found []error) {
 	return found
 }
 
-// Close kills all processes and removes their network. Stores and logs remain.
+// Close kills all processes and removes their network. Stores and logs remain, except those of PostgreSQL.
 func (c *Cluster) Close() error {
 	var errs []error
-	if c.group != nil {
-		errs = append(errs, c.group.close())
-	}
 	for _, n := range c.allNodes() {
 		errs = append(errs, n.end(syscall.SIGKILL))
+	}
+	if c.group != nil {
+		errs = append(errs, c.group.close())
 	}
 	if c.network != nil {
 		errs = append(errs, c.network.remove())

@@ -24,17 +24,23 @@ func (r *run) checkHealthy(ctx context.Context) {
 		{"no operation is stuck", r.cluster.noStuckOperation}, {"cairn debug check", r.cluster.debugCheck},
 	} {
 		limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
-		err := p.is(limit)
-		for err != nil && pause(limit, nil, pollInterval) {
-			if now := p.is(limit); now == nil || limit.Err() == nil { // ignore the result of a check that was interrupted by the limit
-				err = now
-			}
-		}
+		err := eventually(limit, p.is)
 		cancel()
 		if err != nil {
 			r.report.fail(-1, p.name, "%v", err)
 		}
 	}
+}
+
+// eventually calls try until it succeeds or limit ends, and returns its last error.
+func eventually(limit context.Context, try func(context.Context) error) error {
+	err := try(limit)
+	for err != nil && pause(limit, nil, pollInterval) {
+		if now := try(limit); now == nil || limit.Err() == nil { // ignore the result of a call that was interrupted by the limit
+			err = now
+		}
+	}
+	return err
 }
 
 // allActive checks that each node is active, and neither cordoned nor draining.

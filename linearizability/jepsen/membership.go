@@ -65,6 +65,14 @@ func (c *Cluster) Lose(i int) error {
 	if !slices.Contains(n.args, replaceLost) {
 		n.args = append(n.args, replaceLost)
 	}
+	return n.removeFiles()
+}
+
+// removeFiles removes the node's store, and the data of its database.
+func (n *Node) removeFiles() error {
+	if n.machine != nil {
+		return errors.Join(os.RemoveAll(n.Dir), n.machine.remove("*/*"), n.machine.remove("[^0-9]*"))
+	}
 	return os.RemoveAll(n.Dir)
 }
 
@@ -99,6 +107,9 @@ func (c *Cluster) waitReplicated(ctx context.Context) error {
 			st, err := c.status(ctx, i)
 			if err == nil {
 				err = errors.Join(replicated(st, want), allVotersOnMembers(st), copiesComplete(st))
+			}
+			if err == nil && c.sql != nil {
+				err = c.standbysStream(ctx)
 			}
 			if err == nil {
 				return nil

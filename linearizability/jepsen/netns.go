@@ -82,9 +82,9 @@ func (n *network) make(nodes int) error {
 	return nil
 }
 
-// remove removes everything created by make. All processes in the namespaces must have ended.
+// remove removes everything created by make. All Cairn processes in the namespaces must have ended.
 func (n *network) remove() error {
-	var errs []error
+	errs := []error{n.removeMachines()}
 	if n.shaper != nil {
 		errs = append(errs, n.shaper.close())
 	}

@@ -25,8 +25,9 @@ type Node struct {
 	args   []string
 	enter  []string // command that runs the binary in the node's namespace; empty on the loopback interface
 
-	endpoint string // of the database; empty without one
-	agent    *Node  // the database's process, if it has its own
+	endpoint string   // of the database; empty without one
+	agent    *Node    // the database's process, if it has its own
+	machine  *machine // nil without PostgreSQL
 
 	mu            sync.Mutex
 	cmd           *exec.Cmd
@@ -109,8 +110,15 @@ func (n *Node) expectExit(yes bool) {
 	n.mu.Unlock()
 }
 
-// end sends a signal to the node, then to its agent, and waits until each has ended.
+// end sends a signal to the node, then to its agent, and waits until each has ended. PostgreSQL is killed.
 func (n *Node) end(s syscall.Signal) error {
+	if n.machine != nil {
+		err := n.endProcess(s)
+		if s == syscall.SIGQUIT { // the agent logs its goroutines
+			err = errors.Join(err, n.machine.end(roleAgent, s))
+		}
+		return errors.Join(err, n.machine.end(roleAny, syscall.SIGKILL))
+	}
 	if n.agent == nil {
 		return n.endProcess(s)
 	}
@@ -140,8 +148,11 @@ func (n *Node) endProcess(s syscall.Signal) error {
 	}
 }
 
-// pause stops or continues the node and its agent.
+// pause stops or continues the node and its database.
 func (n *Node) pause(stop bool) error {
+	if n.machine != nil {
+		return errors.Join(n.pauseProcess(stop), n.machine.pause(roleAny, stop))
+	}
 	if n.agent == nil {
 		return n.pauseProcess(stop)
 	}
@@ -173,9 +184,10 @@ func (n *Node) problems() []error {
 	return append(append([]error{}, n.findings...), bugsInLog(n.Name, n.Log)...)
 }
 
-// indicatesBug reports whether a log line proves a bug, regardless of faults. The first three patterns are messages of the Go runtime.
+// indicatesBug reports whether a log line proves a bug, regardless of faults. The first three patterns are messages of the Go runtime, and
+// the last one is a crash of PostgreSQL.
 func indicatesBug(line string) bool {
-	for _, word := range []string{"panic: ", "fatal error: ", "unexpected fault address", "DATA RACE", "invariant violated"} {
+	for _, word := range []string{"panic: ", "fatal error: ", "unexpected fault address", "DATA RACE", "invariant violated", "terminated by signal 11"} {
 		if strings.Contains(line, word) {
 			return true
 		}

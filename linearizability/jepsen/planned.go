@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"syscall"
 	"time"
 
@@ -118,7 +117,7 @@ func (c *Cluster) removeStore(n *Node) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.retired = false
-	return os.RemoveAll(n.Dir)
+	return n.removeFiles()
 }
 
 // revokeExpectedExit undoes expectExit.

@@ -23,7 +23,7 @@ const Ranges Capability = "ranges"
 type keyspace struct {
 	id    base.KeyspaceID
 	name  string      // name in requests; empty for default
-	group *shardGroup // set if the keys are in shardkv
+	group *shardGroup // set if the keys are in a database
 }
 
 func defaultKeyspace() keyspace { return keyspace{id: base.KeyspaceDefault} }

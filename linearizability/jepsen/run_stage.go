@@ -137,6 +137,9 @@ func (r *run) drive(ctx context.Context, s stage, l *clientPool, rep *StageRepor
 		}
 		r.savedData = append(r.savedData, k)
 	}
+	if c := r.cluster; c != nil && c.sql != nil {
+		return r.within(ctx, func(ctx context.Context) error { return eventually(ctx, c.copiesIdentical) })
+	}
 	return nil
 }
 
@@ -264,7 +267,7 @@ func (r *run) rangesServe(limit context.Context, l *clientPool) error {
 		return fmt.Errorf("ranges do not cover their keyspaces: %w", err)
 	}
 	if g := r.manyRanges.group; g != nil {
-		return g.waitServing(limit, allShards())
+		return g.waitServing(limit, g.shards)
 	}
 	for i, rg := range all {
 		d := rg.Descriptor_

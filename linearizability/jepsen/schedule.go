@@ -132,7 +132,7 @@ type Skip struct {
 	Why     string `json:"why"`
 }
 
-// choose returns the nemeses with the given names or classes, all for "all", and none for "none". For an unknown name, the error lists the valid
+// choose returns the nemeses with the given names, classes or needs, all for "all", and none for "none". For an unknown name, the error lists the valid
 // ones.
 func choose(all []Nemesis, asked []string) ([]Nemesis, error) {
 	var out []Nemesis
@@ -140,7 +140,7 @@ func choose(all []Nemesis, asked []string) ([]Nemesis, error) {
 	for _, a := range asked {
 		found := a == nemesisNone
 		for _, n := range all {
-			if a != "all" && a != n.Name && a != n.Class {
+			if a != "all" && a != n.Name && a != n.Class && !slices.Contains(n.Needs, Capability(a)) {
 				continue
 			}
 			found = true

@@ -18,20 +18,21 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// With a database, every node also runs examples/shardkv, and its shard group replaces the keyspace with many ranges. Faults of a node affect the whole
-// machine: both processes, and both directories.
+// With a database, every node also runs examples/shardkv or PostgreSQL, and its shard group replaces the keyspace with many ranges. Faults of a node affect
+// the whole machine: all its processes and directories.
 
-// Database says how the nodes run shardkv. The zero value means not at all.
+// Database selects the database that the nodes run. The zero value means none.
 type Database string
 
-// Ways to run the database.
+// Three ways to run shardkv, and PostgreSQL.
 const (
 	Embedded Database = "embedded" // the Cairn node is in the database's process
 	Agent    Database = "agent"    // each has its own process
 	Mixed    Database = "mixed"    // nodes alternate between the two
+	Postgres Database = "postgres"
 )
 
-// Capabilities of a run with a database.
+// Capabilities of a run with shardkv.
 const (
 	Shards Capability = "shards"
 	Agents Capability = "agents" // some databases have their own process
@@ -48,12 +49,15 @@ type shardGroup struct {
 	id     base.KeyspaceID
 	cairn  *goclient.Client
 	routes *goclient.ShardMap
-	kv     *shardkv.Client
-	stale  *shardkv.Client // uses staleRoutes
+	shards []shard.ID
+	kv     databaseClient
 }
 
-// addDatabases builds shardkv, and makes all nodes run it.
+// addDatabases builds the database, and makes all nodes run it.
 func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
+	if cfg.Database == Postgres {
+		return c.addPostgres(ctx, cfg)
+	}
 	binary, err := build(ctx, cfg.Dir, "shardkv")
 	if err != nil {
 		return err
@@ -115,7 +119,7 @@ func (n *Node) database() *Node {
 func (n *Node) databaseDir() string { return filepath.Join(n.Dir, "data") }
 
 // createShardGroup creates the group, and waits until its shards have all copies.
-func (c *Cluster) createShardGroup(ctx context.Context) (err error) {
+func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	for _, n := range c.Nodes {
@@ -123,31 +127,39 @@ func (c *Cluster) createShardGroup(ctx context.Context) (err error) {
 			return err
 		}
 	}
-	g := &shardGroup{}
+	g := &shardGroup{shards: shardIDs(groupShards)}
+	if cfg.Database == Postgres {
+		g.shards = shardIDs(postgresShards)
+	}
 	if g.cairn, err = goclient.New(goclient.Config{Endpoints: endpoints(c), DialTimeout: dialTimeout}); err != nil {
 		return err
 	}
-	record, err := g.cairn.CreateShardGroup(ctx, groupName, &metapb.ShardGroup{Shards: groupShards}, nil)
+	record, err := g.cairn.CreateShardGroup(ctx, groupName, &metapb.ShardGroup{Shards: uint32(len(g.shards))}, nil)
 	if err == nil {
 		g.routes, err = g.cairn.ShardMap(ctx, groupName, "")
 	}
 	if err != nil {
 		return errors.Join(err, g.cairn.Close())
 	}
-	g.id, g.kv, g.stale = base.KeyspaceID(record.KeyspaceId), shardkv.NewClient(g.routes), shardkv.NewClient(&staleRoutes{ShardMap: g.routes})
-	c.group = g
-	return errors.Join(g.waitServing(ctx, allShards()), c.waitReplicated(ctx))
+	g.id, c.group = base.KeyspaceID(record.KeyspaceId), g
+	if cfg.Database != Postgres {
+		g.kv = shardkvClient{shardkv.NewClient(g.routes), shardkv.NewClient(&staleRoutes{ShardMap: g.routes})}
+	} else if err := c.connectPostgres(ctx, cfg.Flaw); err != nil {
+		return err
+	}
+	return errors.Join(g.waitServing(ctx, g.shards), c.waitReplicated(ctx))
 }
 
 func (g *shardGroup) close() error {
-	g.kv.Close()
-	g.stale.Close()
+	if g.kv != nil {
+		g.kv.Close()
+	}
 	g.routes.Close()
 	return g.cairn.Close()
 }
 
-func allShards() (ids []shard.ID) {
-	for id := range shard.ID(groupShards) {
+func shardIDs(n shard.ID) (ids []shard.ID) {
+	for id := range n {
 		ids = append(ids, id)
 	}
 	return ids
@@ -156,7 +168,7 @@ func allShards() (ids []shard.ID) {
 // busiest returns the node among candidates that leads the most shards.
 func (c *Cluster) busiest(candidates []int) int {
 	leads := map[string]int{}
-	for _, id := range allShards() {
+	for _, id := range c.group.shards {
 		leads[c.group.routes.Route(id).Leader.Endpoint]++
 	}
 	return slices.MaxFunc(candidates, func(a, b int) int { return leads[c.Nodes[a].endpoint] - leads[c.Nodes[b].endpoint] })

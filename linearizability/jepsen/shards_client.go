@@ -23,15 +23,51 @@ import (
 
 // This file translates the requests of workloads into transactions of shardkv. Offsets in a shard's log serve as revisions, so all checkers apply.
 
-// ShardWorkloads returns the names of the workloads that can run on shardkv.
-func ShardWorkloads() []string { return []string{"spread", "spread-append", "spread-bank"} }
+// Workloads returns the names of the workloads that can run on the database.
+func (d Database) Workloads() []string {
+	if d == Postgres {
+		return []string{"spread-append", "spread-bank"}
+	}
+	return []string{"spread", "spread-append", "spread-bank"}
+}
+
+// databaseClient runs transactions on the shards of a database. After an error other than shardkv.ErrUnknown, the transaction has had no effect.
+type databaseClient interface {
+	// Do runs a transaction on the leader, and retries until ctx ends.
+	Do(context.Context, shard.ID, *kvpb.Txn) (*kvpb.Result, error)
+	// doStale tries a transaction briefly on a random copy, as a client with an old route would.
+	doStale(context.Context, shard.ID, *kvpb.Txn) (*kvpb.Result, error)
+	Close()
+}
 
 const (
-	// One of staleShare reads starts at a random copy. With a current map alone, no client would notice a former leader that still serves.
+	// One of staleShare requests starts at a random copy. With a current map alone, no client would notice a former leader that still serves.
 	staleShare = 8
-	// staleTimeout limits that attempt, because the copy may be unreachable.
+	// staleTimeout limits that attempt in shardkv, because the copy may be unreachable.
 	staleTimeout = 50 * time.Millisecond
 )
+
+// shardkvClient is the databaseClient for shardkv.
+type shardkvClient struct {
+	*shardkv.Client
+	stale *shardkv.Client // uses staleRoutes
+}
+
+// doStale implements databaseClient for reads. With its short timeout, too many writes would have an unknown outcome.
+func (c shardkvClient) doStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
+	if len(txn.Puts)+len(txn.Deletes) > 0 {
+		return nil, errNoConnection
+	}
+	ctx, cancel := context.WithTimeout(ctx, staleTimeout)
+	defer cancel()
+	return c.stale.Do(ctx, id, txn)
+}
+
+// Close implements databaseClient.
+func (c shardkvClient) Close() {
+	c.Client.Close()
+	c.stale.Close()
+}
 
 // staleRoutes is an outdated map: it names a random copy as the leader.
 type staleRoutes struct{ *goclient.ShardMap }
@@ -49,16 +85,16 @@ func (m *staleRoutes) Route(id shard.ID) goclient.ShardRoute {
 func (g *shardGroup) call(ctx context.Context, key []byte, req proto.Message) (proto.Message, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	id, txn := goclient.ShardOf(string(key), groupShards), &kvpb.Txn{}
+	id, txn := goclient.ShardOf(string(key), len(g.shards)), &kvpb.Txn{}
 	translate(txn, req)
-	if reads(req) && rand.IntN(staleShare) == 0 {
-		soon, cancel := context.WithTimeout(ctx, staleTimeout)
-		defer cancel()
-		if result, err := g.stale.Do(soon, id, txn); err == nil {
-			return response(req, result), nil
-		}
+	var result *kvpb.Result
+	err := errNoConnection
+	if rand.IntN(staleShare) == 0 {
+		result, err = g.kv.doStale(ctx, id, txn)
 	}
-	result, err := g.kv.Do(ctx, id, txn)
+	if err != nil && (reads(req) || !errors.Is(err, shardkv.ErrUnknown)) {
+		result, err = g.kv.Do(ctx, id, txn)
+	}
 	switch {
 	case errors.Is(err, shardkv.ErrUnknown):
 		return nil, status.Error(codes.Unknown, err.Error())
@@ -68,7 +104,7 @@ func (g *shardGroup) call(ctx context.Context, key []byte, req proto.Message) (p
 	return response(req, result), nil
 }
 
-// translate adds a request to a transaction. The transactions of ShardWorkloads put keys if they succeed, and otherwise read once.
+// translate adds a request to a transaction. The transactions of Database.Workloads put keys if they succeed, and otherwise read once.
 func translate(txn *kvpb.Txn, req proto.Message) {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
@@ -120,7 +156,7 @@ func keyValue(i *kvpb.Item) *mvcc.KeyValue {
 // read reads the keys below a prefix from the leaders of all shards.
 func (g *shardGroup) read(ctx context.Context, prefix string) (*snapshot, error) {
 	out := &snapshot{keys: make(map[string]uint64)}
-	for _, id := range allShards() {
+	for _, id := range g.shards {
 		result, err := g.kv.Do(ctx, id, &kvpb.Txn{ReadFrom: []byte(prefix), ReadTo: prefixEnd(prefix)})
 		if err != nil {
 			return nil, err

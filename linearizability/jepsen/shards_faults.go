@@ -44,7 +44,7 @@ func apart(verb string, do func(*Node) error) beginFunc {
 		n := c.Nodes[c.busiest(slices.DeleteFunc(drawNodes(c, r, c.Len()), func(i int) bool { return c.Nodes[i].agent == nil }))]
 		what, err := verb+" "+n.Name, do(n)
 		if err == nil && c.onlyNemesis() {
-			c.checkFailover(ctx, what, allShards())
+			c.checkFailover(ctx, what, c.group.shards)
 		}
 		return what, func(context.Context) error { return errors.Join(n.pause(false), n.start()) }, err
 	}
@@ -84,9 +84,9 @@ func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, fun
 	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
 	db, dir := n.database(), n.databaseDir()
 	backup := dir + ".backup"
-	err := errors.Join(db.end(syscall.SIGKILL), os.CopyFS(backup, os.DirFS(dir)), n.start(), c.group.waitServing(ctx, allShards()), c.waitReplicated(ctx))
+	err := errors.Join(db.end(syscall.SIGKILL), os.CopyFS(backup, os.DirFS(dir)), n.start(), c.group.waitServing(ctx, c.group.shards), c.waitReplicated(ctx))
 	if err == nil {
-		err = errors.Join(db.end(syscall.SIGKILL), os.RemoveAll(dir), os.Rename(backup, dir), c.group.waitServing(ctx, allShards()), n.start())
+		err = errors.Join(db.end(syscall.SIGKILL), os.RemoveAll(dir), os.Rename(backup, dir), c.group.waitServing(ctx, c.group.shards), n.start())
 	}
 	return "restored a backup of the data of " + db.Name, nil, err
 }

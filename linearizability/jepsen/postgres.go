@@ -1,0 +1,170 @@
+package jepsen
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"os/user"
+	"path/filepath"
+	"slices"
+	"strconv"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/shard"
+)
+
+// With PostgreSQL, each Cairn node starts an agent, and the agent starts a server per shard. The agent's directory is a small file system, which a
+// nemesis can fill.
+
+// Servers is the capability of a run with PostgreSQL.
+const Servers Capability = "postgres"
+
+// Flaw weakens PostgreSQL on purpose, to show that the checkers notice. The zero value means none.
+type Flaw string
+
+// Flaws of a run with PostgreSQL.
+const (
+	NoModule    Flaw = "no-module"    // the servers run without the fencing module
+	LocalCommit Flaw = "local-commit" // clients do not wait for standbys
+)
+
+const (
+	postgresShards = 2    // so that most faults of a primary also affect a standby
+	postgresPort   = 5432 // of shard 0
+	diskBytes      = 1 << 30
+)
+
+// postgresConfig is the agent's file. Small WAL limits keep the disk from filling without a nemesis. Predicate locks stay on rows, so that transactions on
+// different groups of keys do not conflict.
+const postgresConfig = `group: %s
+directory: %q
+listen: %s
+http: %s:8008
+password_file: %q
+module: %q
+parameters: {shared_buffers: 16MB, min_wal_size: 32MB, max_wal_size: 64MB, max_pred_locks_per_page: 32}
+pg_hba: ["host all postgres samenet trust"]
+`
+
+// findPostgres returns an error if this machine cannot run PostgreSQL, or cannot compile the fencing module.
+func findPostgres() error {
+	_, noUser := user.Lookup("postgres")
+	_, noConfig := exec.LookPath("pg_config")
+	if err := errors.Join(noUser, noConfig); err != nil {
+		return errors.New("PostgreSQL is not installed (packages postgresql and postgresql-server-dev-all)")
+	}
+	return nil
+}
+
+// addPostgres builds the agent and its module, and makes all nodes run them.
+func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
+	if c.network == nil {
+		return errors.New("PostgreSQL needs network namespaces")
+	}
+	agent := filepath.Join(filepath.Dir(c.binary), agentProgram)
+	if cfg.Binary == "" {
+		if _, err := build(ctx, cfg.Dir, agentProgram); err != nil {
+			return err
+		}
+	}
+	dir := c.network.sharedDir()
+	password, module := filepath.Join(dir, "password"), filepath.Join(dir, "cairn.so")
+	if err := errors.Join(os.Mkdir(dir, 0o755), os.WriteFile(password, []byte(rand.Text()), 0o644)); err != nil {
+		return err
+	}
+	if cfg.Flaw == NoModule {
+		module = "none"
+	} else if out, err := exec.CommandContext(ctx, agent, "install-module", "--output", module).CombinedOutput(); err != nil {
+		return fmt.Errorf("compile the fencing module: %w\n%s", err, out)
+	}
+	for _, n := range c.allNodes() {
+		m := c.network.machine(n.Index)
+		n.machine, n.endpoint = m, serverAddress(n.IP, 0)
+		file := filepath.Join(cfg.Dir, n.Name+".yaml")
+		n.args = append(n.args, "--postgres", file)
+		text := fmt.Appendf(nil, postgresConfig, groupName, m.disk, n.endpoint, n.IP, password, module)
+		if err := errors.Join(os.WriteFile(file, text, 0o644), os.Mkdir(m.disk, 0o755), m.mount(0, diskBytes)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// connectPostgres creates the group's client, and the table in each shard.
+func (c *Cluster) connectPostgres(ctx context.Context, flaw Flaw) (err error) {
+	var hosts []string
+	for _, n := range c.allNodes() {
+		hosts = append(hosts, n.IP)
+	}
+	if c.sql, err = newSQLClient(hosts, flaw, c.logger); err != nil {
+		return err
+	}
+	c.group.kv = c.sql
+	for _, id := range c.group.shards {
+		if err := eventually(ctx, func(ctx context.Context) error { return c.sql.exec(ctx, id, createTable) }); err != nil {
+			return fmt.Errorf("create the table in shard %d: %w; end of an agent's log:\n%s", id, err, lastLines(c.Nodes[0].postgresLogs()[0].Log, 10))
+		}
+	}
+	return nil
+}
+
+func serverAddress(host string, id shard.ID) string {
+	return net.JoinHostPort(host, strconv.Itoa(postgresPort+int(id)))
+}
+
+// postgresLogs returns the agent and the servers of a node. They have only a name and a log, because the harness does not start them.
+func (n *Node) postgresLogs() []*Node {
+	out := []*Node{{Name: n.Name + "-agent", Log: filepath.Join(n.machine.disk, "agent.log")}}
+	for id := range postgresShards {
+		out = append(out, &Node{Name: fmt.Sprint(n.Name, "-server", id), Log: filepath.Join(n.machine.disk, strconv.Itoa(id), "server.log")})
+	}
+	return out
+}
+
+// listShards returns the state of all shards, as in cairn shard show.
+func (c *Cluster) listShards(ctx context.Context) (shards []*clusterpb.ShardStatus, err error) {
+	err = c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
+		resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: groupName, Limit: uint32(len(c.group.shards))})
+		shards = resp.GetShards()
+		return err
+	})
+	return shards, err
+}
+
+// standbysStream returns an error unless each shard has a primary that serves, and all other copies have caught up with it.
+func (c *Cluster) standbysStream(ctx context.Context) error {
+	shards, err := c.listShards(ctx)
+	for _, s := range shards {
+		if !slices.ContainsFunc(s.Copies, func(p *clusterpb.CopyStatus) bool {
+			behind := slices.ContainsFunc(p.Followers, func(f *clusterpb.FollowerStatus) bool { return !f.CaughtUp })
+			return p.Serves && !behind && len(p.Followers) == len(s.Descriptor_.GetReplicas())-1
+		}) {
+			err = errors.Join(err, fmt.Errorf("shard %d has no primary, or a standby has not caught up: %v", s.Shard, s.Copies))
+		}
+	}
+	return err
+}
+
+// copiesIdentical returns an error unless all copies of each shard have the same rows.
+func (c *Cluster) copiesIdentical(ctx context.Context) error {
+	for _, id := range c.group.shards {
+		copies := c.group.routes.Route(id).Copies
+		digests := map[string][]string{}
+		for _, member := range copies {
+			host, _, _ := net.SplitHostPort(member.Endpoint) // digest rejects an empty host
+			digest, err := c.sql.digest(ctx, id, host)
+			if err != nil {
+				return fmt.Errorf("shard %d on %s: %w", id, member.Endpoint, err)
+			}
+			digests[digest] = append(digests[digest], host)
+		}
+		if len(digests) != 1 || len(copies) < zones {
+			return fmt.Errorf("shard %d: want %d identical copies, got %v", id, zones, digests)
+		}
+	}
+	return nil
+}

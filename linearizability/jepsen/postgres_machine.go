@@ -1,0 +1,170 @@
+package jepsen
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+)
+
+// machine is the part of a node that outlives its Cairn process: the PostgreSQL agent, the servers, and their disk. These processes are not children of
+// the harness, which finds them by their network namespace.
+type machine struct {
+	namespace string
+	disk      string // mount point of the agent's directory
+}
+
+// role is a set of kinds of processes on a machine.
+type role uint8
+
+const (
+	roleAgent role = 1 << iota
+	rolePostmaster
+	roleBackend // children of a postmaster, and tools such as pg_rewind
+
+	roleServer = rolePostmaster | roleBackend
+	roleAny    = roleAgent | roleServer
+)
+
+const agentProgram = "cairn-postgres"
+
+// sharedDir returns the directory of the files that the user postgres needs. The directory of a report may be closed to that user, or too long for a socket.
+func (n *network) sharedDir() string { return filepath.Join(os.TempDir(), n.name+"-postgres") }
+
+func (n *network) machine(i int) *machine {
+	return &machine{namespace: n.namespace(i), disk: filepath.Join(n.sharedDir(), strconv.Itoa(i+1))}
+}
+
+// removeMachines kills all agents and servers, and removes their disks.
+func (n *network) removeMachines() (err error) {
+	if _, err := os.Stat(n.sharedDir()); errors.Is(err, os.ErrNotExist) {
+		return nil
+	}
+	for i := range n.size {
+		m := n.machine(i)
+		err = errors.Join(err, m.end(roleAny, syscall.SIGKILL))
+		_ = syscall.Unmount(m.disk, syscall.MNT_DETACH) // it may not be mounted; if it still is, RemoveAll fails
+	}
+	return errors.Join(err, os.RemoveAll(n.sharedDir()))
+}
+
+// pids returns the processes with one of the given roles.
+func (m *machine) pids(roles role) (pids []int, err error) {
+	out, err := ipOutput("netns pids " + m.namespace)
+	if err != nil {
+		return nil, err
+	}
+	for field := range strings.FieldsSeq(out) {
+		if pid, err := strconv.Atoi(field); err == nil && roleOf(pid)&roles != 0 {
+			pids = append(pids, pid)
+		}
+	}
+	return pids, nil
+}
+
+// roleOf returns the role of a process; 0 for Cairn, for commands of the harness, and after its exit.
+func roleOf(pid int) role {
+	line, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)) // empty after the exit
+	program, _, _ := strings.Cut(string(line), "\x00")
+	switch name := filepath.Base(program); {
+	case strings.HasPrefix(program, "postgres: "), strings.HasPrefix(name, "pg_"), name == "initdb":
+		return roleBackend
+	case name == "postgres":
+		return rolePostmaster
+	case name == agentProgram:
+		return roleAgent
+	}
+	return 0
+}
+
+// signal sends a signal to the processes with the given roles, and returns them.
+func (m *machine) signal(roles role, s syscall.Signal) ([]int, error) {
+	pids, err := m.pids(roles)
+	for _, pid := range pids {
+		_ = syscall.Kill(pid, s) // fails only if the process has exited
+	}
+	return pids, err
+}
+
+// pause stops or continues the processes with the given roles, including those that they start meanwhile.
+func (m *machine) pause(roles role, stop bool) error {
+	s := syscall.SIGCONT
+	if stop {
+		s = syscall.SIGSTOP
+	}
+	_, first := m.signal(roles, s)
+	_, second := m.signal(roles, s)
+	return errors.Join(first, second)
+}
+
+// end signals the processes with the given roles until none is left. Their parent must not restart them.
+func (m *machine) end(roles role, s syscall.Signal) error {
+	for start := time.Now(); ; {
+		pids, err := m.signal(roles, s)
+		if err != nil || len(pids) == 0 {
+			return err
+		}
+		if time.Since(start) > endTimeout {
+			return fmt.Errorf("processes %v did not exit within %s after %s", pids, endTimeout, s)
+		}
+	}
+}
+
+// remove deletes the files on the disk that match a pattern, except logs.
+func (m *machine) remove(pattern string) error {
+	paths, err := filepath.Glob(filepath.Join(m.disk, pattern))
+	for _, path := range slices.DeleteFunc(paths, func(p string) bool { return filepath.Ext(p) == ".log" }) {
+		err = errors.Join(err, os.RemoveAll(path))
+	}
+	return err
+}
+
+func (m *machine) ballast() string { return filepath.Join(m.disk, "ballast") }
+
+// mount mounts the disk or, with MS_REMOUNT, changes its size.
+func (m *machine) mount(flags uintptr, bytes int64) error {
+	if err := syscall.Mount("tmpfs", m.disk, "tmpfs", flags, fmt.Sprint("mode=755,size=", bytes)); err != nil {
+		return fmt.Errorf("mount %s: %w", m.disk, err)
+	}
+	return nil
+}
+
+// ballastLimit is the free space that fill leaves when it shrinks the disk. Filling the whole disk would take seconds.
+const ballastLimit = 64 << 20
+
+// fill shrinks the disk, and allocates the remaining space to the file ballast.
+func (m *machine) fill() error {
+	var fs syscall.Statfs_t
+	if err := syscall.Statfs(m.disk, &fs); err != nil {
+		return err
+	}
+	if err := m.mount(syscall.MS_REMOUNT, int64(fs.Blocks-fs.Bfree)*int64(fs.Bsize)+ballastLimit); err != nil {
+		return err
+	}
+	f, err := os.Create(m.ballast())
+	if err != nil {
+		return err
+	}
+	defer func() { _ = f.Close() }() // nothing is buffered
+	for size, step := int64(0), int64(ballastLimit); step >= int64(os.Getpagesize()); {
+		switch err := syscall.Fallocate(int(f.Fd()), 0, size, step); {
+		case err == nil:
+			size += step
+		case errors.Is(err, syscall.ENOSPC):
+			step /= 2
+		case !errors.Is(err, syscall.EINTR):
+			return fmt.Errorf("fill %s: %w", m.disk, err)
+		}
+	}
+	return nil
+}
+
+// free undoes fill.
+func (m *machine) free() error {
+	return errors.Join(m.mount(syscall.MS_REMOUNT, diskBytes), os.RemoveAll(m.ballast()))
+}
