@@ -85,6 +85,20 @@ func TestRewindBeforeFirstCheckpointDiscardsTail(t *testing.T) {
 	old.wantLog("cloning the leader\" shard=0 reason=\"the copy is partial", 0)
 }
 
+func TestPrimaryThatDiesBeforeItsFirstCheckpointIsRewound(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.parameters["checkpoint_timeout"] = "1h" })
+	first := c.primary()
+	first.exec("create table dirty as select generate_series(1, 200000)") // as above
+	second := c.others(first)[0]
+	c.transfer(second)
+	second.diverge()
+	second.killPostmaster()
+	c.successor(second).exec("insert into t values ('new')")
+	c.awaitRows("new")
+	second.wantLog("msg=rewinding", 1)
+	second.wantLog("the rewind failed", 0)
+}
+
 func TestRewindWithoutWALClones(t *testing.T) {
 	c := startCluster(t, nil)
 	old := c.primary()
