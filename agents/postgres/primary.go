@@ -85,7 +85,7 @@ func (p *primary) watchdog(ctx context.Context) error {
 func (p *primary) monitor(ctx context.Context) error {
 	local := session{open: func(ctx context.Context) (*pgx.Conn, error) { return p.in.connect(ctx) }}
 	defer local.close()
-	var upkept time.Time
+	var lastUpkeep time.Time
 	postmaster := p.in.server.readPIDFile().pid
 	for answered, limit := time.Now(), p.in.agent.cfg.UnresponsiveAfter; ctx.Err() == nil; {
 		attempt, cancel := context.WithDeadline(ctx, answered.Add(limit))
@@ -93,8 +93,8 @@ func (p *primary) monitor(ctx context.Context) error {
 		if err == nil {
 			err = p.sample(attempt, conn)
 		}
-		if err == nil && time.Since(upkept) >= upkeepInterval {
-			upkept = time.Now()
+		if err == nil && time.Since(lastUpkeep) >= upkeepInterval {
+			lastUpkeep = time.Now()
 			p.upkeep(attempt, conn)
 		}
 		cancel()
@@ -174,19 +174,19 @@ func (p *primary) upkeep(ctx context.Context, conn *pgx.Conn) {
 // inspectSettings updates the warnings about the module and about parameters that need a restart, which happens at the given time.
 func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restarts string) (module bool, err error) {
 	var requests uint64
-	var unsafe string
+	var weakened string
 	if err := conn.QueryRow(ctx, `
 		select exists (select from pg_settings where name = 'cairn.lease_file'),
 		       (select coalesce(sum(xact_commit + xact_rollback), 0)::int8 from pg_stat_database),
 		       (select coalesce(min(name || ' = ' || setting), '') from pg_file_settings
 		        where applied and name in ('synchronous_commit', 'fsync') and lower(setting) not in ('on', 'true', 'yes', '1', 'remote_apply'))`,
-	).Scan(&module, &requests, &unsafe); err != nil {
+	).Scan(&module, &requests, &weakened); err != nil {
 		return false, err
 	}
 	if err := checkConfigFiles(ctx, conn); err != nil {
 		in.warn(aboutSettings, "%v", err)
-	} else if unsafe != "" {
-		in.warn(aboutSettings, "%s, so a failover may lose acknowledged commits", unsafe)
+	} else if weakened != "" {
+		in.warn(aboutSettings, "%s, so a failover may lose acknowledged commits", weakened)
 	} else {
 		in.warn(aboutSettings, "")
 	}

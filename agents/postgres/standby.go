@@ -22,7 +22,7 @@ type standby struct {
 	stuckSince time.Time // since when the leader is ready, and the attached copy does not stream
 	replayed   uint64    // as of the last sample
 	replayedAt time.Time // when that has last changed, or was unknown
-	upkept     time.Time
+	lastUpkeep time.Time
 	restarting bool // it holds the leader's restart lock
 }
 
@@ -304,8 +304,8 @@ func (s *standby) onStreaming(ctx context.Context) error {
 			return refusal{err}
 		}
 	}
-	if time.Since(s.upkept) >= upkeepInterval {
-		s.upkept = time.Now()
+	if time.Since(s.lastUpkeep) >= upkeepInterval {
+		s.lastUpkeep = time.Now()
 		if err := s.upkeep(ctx); err != nil && ctx.Err() == nil {
 			s.log.Debug("upkeep of the standby failed", "error", err)
 		}
