@@ -12,6 +12,9 @@ const (
 	// joinPatience is how long the creation of a shard group waits for missing nodes, which a script may have started just before. It checks every joinPoll.
 	joinPatience = 3 * time.Second
 	joinPoll     = 100 * time.Millisecond
+	// catchUpPatience is how long the check of a request waits for voters that are behind: longer than a hand-over on a busy machine. It asks every catchUpPoll.
+	catchUpPatience = time.Second
+	catchUpPoll     = 100 * time.Millisecond
 	// operationPoll is the interval at which the driver checks the progress of operations without an event; users watch it. The next check of an
 	// operation that scans the whole index follows after at least operationScanShare times the duration of the last scan, so that scans of a million
 	// descriptors use at most that fraction of a leader's time. At most operationScanRange per range counts as duration: a scan that waited for a

@@ -4,12 +4,14 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/change"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/node/systable"
@@ -36,8 +38,57 @@ type rangeState struct {
 	behind []base.NodeID
 }
 
-// survey collects the state of the cluster.
+// survey collects the state of the cluster. Healthy voters seem to be behind for a moment while a shard is handed over or a range moves, and in a large cluster
+// some always do. So a voter on a reachable node counts as behind only if it is in every sample for catchUpPatience.
 func (m *Manager) survey(ctx context.Context, r *records, status StatusFunc) (*cluster, error) {
+	c, err := m.sample(ctx, r, status)
+	for deadline := time.Now().Add(catchUpPatience); err == nil && c.catchingUp() && time.Now().Before(deadline); {
+		select {
+		case <-time.After(catchUpPoll):
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+		earlier := c
+		if c, err = m.sample(ctx, r, status); err == nil {
+			c.keepCaughtUp(earlier)
+		}
+	}
+	return c, err
+}
+
+// catchingUp reports whether a voter on a reachable node is behind.
+func (c *cluster) catchingUp() bool {
+	for i := range c.ranges {
+		r := &c.ranges[i]
+		for _, p := range r.Replicas {
+			_, silent := c.unreachable[p.NodeId]
+			if !silent && p.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER && slices.Contains(r.behind, base.NodeID(p.NodeId)) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// keepCaughtUp counts the replicas that had caught up in an earlier sample as caught up, if their nodes are still reachable.
+func (c *cluster) keepCaughtUp(earlier *cluster) {
+	before := make(map[uint64]*rangeState, len(earlier.ranges))
+	for i := range earlier.ranges {
+		before[earlier.ranges[i].RangeId] = &earlier.ranges[i]
+	}
+	for i := range c.ranges {
+		r := &c.ranges[i]
+		if old := before[r.RangeId]; old != nil {
+			r.behind = slices.DeleteFunc(r.behind, func(n base.NodeID) bool {
+				_, silent := c.unreachable[uint64(n)]
+				return !silent && desc.ReplicaOn(old.RangeDescriptor, n) != nil && !slices.Contains(old.behind, n)
+			})
+		}
+	}
+}
+
+// sample reads the index, and asks all nodes once.
+func (m *Manager) sample(ctx context.Context, r *records, status StatusFunc) (*cluster, error) {
 	c := &cluster{nodes: r.nodes, unreachable: map[uint64]string{}, health: map[uint64]*metapb.NodeHealth{}, names: map[base.KeyspaceID]string{},
 		held: operation.NodesOnHold(r.ops, m.cfg.UnixMicros())}
 	var err error
