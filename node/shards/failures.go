@@ -26,9 +26,14 @@ func (f *failures) add(reason string) {
 	f.count, f.last, f.reason = f.count+1, now, reason
 }
 
-// refusal returns the reason of the last failure if the storage keeps failing, or "".
-func (f *failures) refusal() string {
-	if f.count < refusalFailures || f.last.Sub(f.first) < refusalTime || time.Since(f.last) > refusalTime {
+// refusal returns the reason of the last failure if the storage keeps failing, or "". started reports that the copy has started since. That does not help if
+// it fails in the background again and again, but it shows that an agent has returned.
+func (f *failures) refusal(started bool) string {
+	failing := f.last.Sub(f.first)
+	if f.reason == errDetached.Error() && (started || failing < agentRestartTime) {
+		return ""
+	}
+	if f.count < refusalFailures || failing < refusalTime || time.Since(f.last) > refusalTime {
 		return ""
 	}
 	return f.reason
@@ -65,7 +70,7 @@ func (s *Shards) Refusal(id base.RangeID) string {
 		return ""
 	}
 	c.mu.Lock()
-	reason := c.failures.refusal()
+	reason := c.failures.refusal(c.started)
 	c.mu.Unlock()
 	if reason != "" {
 		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_REFUSED, Message: "the storage refuses a new copy: " + reason})

@@ -11,11 +11,13 @@ const (
 	// callTimeout limits Follow and Confirm, and longCallTimeout Drop and a Lead without progress, which may have to delete or recover much data.
 	callTimeout     = 10 * time.Second
 	longCallTimeout = 5 * time.Minute
-	// A storage refuses a copy after refusalFailures failures over at least refusalTime, which is longer than the restart of an agent. The refusal holds for
-	// refusalTime after the last failure: longer than the interval at which a scheduler asks. Failures are forgotten after failuresLast.
+	// A storage refuses a copy after refusalFailures failures over at least refusalTime. The refusal holds for refusalTime after the last failure: longer
+	// than the interval at which a scheduler asks. Failures are forgotten after failuresLast.
 	refusalFailures = 3
 	refusalTime     = 4 * time.Second
 	failuresLast    = 10 * time.Minute
+	// agentRestartTime is how long a new copy waits for a detached agent. A refusal discards what was copied, and excludes the node for minutes.
+	agentRestartTime = 20 * time.Second
 	// monitorInterval is the interval for reading the latency of a storage in use. The status of its active copies is read at every sweepTicks-th time, together
 	// with that of sweepCopies idle ones, so that the cost of idle shards does not depend on their number.
 	monitorInterval = time.Second
