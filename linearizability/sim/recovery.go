@@ -88,7 +88,7 @@ func (w *world) recover() {
 	if !w.await("end the clients' requests", 2*clientTimeout+10*w.plan.Think, w.clientsIdle) || !w.await("converge after the faults", w.recoveryLimit(), w.converged) {
 		return
 	}
-	for _, r := range w.ranges {
+	for _, r := range slices.Clone(w.ranges) { // a merge may still complete
 		if r.workload == nil {
 			continue
 		}
