@@ -62,6 +62,14 @@ func (f *fakeCluster) ListRanges(context.Context, *clusterpb.ListRangesRequest) 
 	return &clusterpb.ListRangesResponse{Ranges: f.ranges}, nil
 }
 
+func (f *fakeCluster) CreateKeyspace(context.Context, *clusterpb.CreateKeyspaceRequest) (*clusterpb.CreateKeyspaceResponse, error) {
+	return nil, status.Error(codes.AlreadyExists, "keyspace application already exists")
+}
+
+func (f *fakeCluster) ListKeyspaces(context.Context, *clusterpb.ListKeyspacesRequest) (*clusterpb.ListKeyspacesResponse, error) {
+	return &clusterpb.ListKeyspacesResponse{Keyspaces: []*metapb.KeyspaceRecord{{KeyspaceId: 100, Name: "orders"}, {KeyspaceId: 101, Name: "application"}}}, nil
+}
+
 func (f *fakeCluster) ListOperations(context.Context, *clusterpb.ListOperationsRequest) (*clusterpb.ListOperationsResponse, error) {
 	return &clusterpb.ListOperationsResponse{Operations: f.running}, nil
 }
@@ -218,5 +226,11 @@ func TestAskNode(t *testing.T) {
 				t.Errorf("got %v, error %v, want %v", got, err, c.want)
 			}
 		})
+	}
+}
+
+func TestCreateKeyspaceAcceptsEarlierAttempt(t *testing.T) {
+	if id, err := newFakeCluster(t, &fakeCluster{}).CreateKeyspace(t.Context(), "application"); err != nil || id != 101 {
+		t.Errorf("got %s, error %v; want ks101", id, err)
 	}
 }

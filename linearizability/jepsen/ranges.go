@@ -1,11 +1,15 @@
 package jepsen
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"sync"
 	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
@@ -88,6 +92,9 @@ func (c *Cluster) CreateKeyspace(ctx context.Context, name string) (id base.Keys
 			err = c.callNode(ctx, i, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 				resp, err := cl.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: name})
 				id = base.KeyspaceID(resp.GetKeyspace().GetKeyspaceId())
+				if status.Code(err) == codes.AlreadyExists { // an attempt that timed out has succeeded
+					id, err = findKeyspace(ctx, cl, name)
+				}
 				return err
 			})
 			if err == nil {
@@ -98,6 +105,16 @@ func (c *Cluster) CreateKeyspace(ctx context.Context, name string) (id base.Keys
 			return 0, fmt.Errorf("cannot create keyspace %s: %w", name, err)
 		}
 	}
+}
+
+func findKeyspace(ctx context.Context, cl clusterpb.ClusterClient, name string) (base.KeyspaceID, error) {
+	resp, err := cl.ListKeyspaces(ctx, &clusterpb.ListKeyspacesRequest{})
+	for _, k := range resp.GetKeyspaces() {
+		if k.Name == name {
+			return base.KeyspaceID(k.KeyspaceId), nil
+		}
+	}
+	return 0, cmp.Or(err, errors.New("it exists, but is not listed"))
 }
 
 // callNode sends a request to the Cluster service of a node, with a timeout.
