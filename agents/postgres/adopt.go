@@ -35,7 +35,7 @@ func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignS
 		return nil, f, err
 	}
 	if !in.server.running() {
-		return nil, f, refuse("adopt: no server of user %s runs in %s: start it, or remove the directory to have it cloned", in.agent.superuser, in.server.data)
+		return nil, f, refuse("adopt: no server of user %s runs in %s: start it", in.agent.superuser, in.server.data)
 	}
 	conn, err := in.connect(ctx)
 	if err != nil {
@@ -109,12 +109,7 @@ func (in *instance) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, 
 		if err == nil {
 			err = in.reportFollowers(ctx, conn, c, senders)
 		}
-		return c.Committed(func(m shard.Member) uint64 {
-			if s := findSender(senders, copyName(m.Replica)); m.Replica == c.Replica || s.Streaming && s.Replayed > 0 {
-				return 1
-			}
-			return 0
-		}) == 1, err
+		return majorityStreams(c, senders, copyName), err
 	})
 	if err != nil {
 		return nil, fmt.Errorf("adopt: wait for a majority of the standbys: %w", err)

@@ -23,6 +23,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"net"
 	"os"
 	"os/user"
 	"slices"
@@ -56,8 +57,8 @@ type Agent struct {
 // oldestMinor lists the first releases in which commits wait for standbys immediately after a start. All releases of later versions do.
 var oldestMinor = map[int]int{15: 13, 16: 9, 17: 5}
 
-// Open returns the agent for cfg.Directory, which must exist. No other agent may use it. Open kills the primaries of a previous agent, because their epochs have
-// ended. Its standbys continue.
+// Open returns the agent for cfg.Directory, which must exist. No other agent may use it, and the environment must not have libpq's variables. Open kills the
+// primaries of a previous agent, because their epochs have ended. Its standbys continue.
 func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	a := &Agent{cfg: cfg, log: log, instances: map[shard.ID]*instance{}}
 	a.settings.Store(&cfg.Settings)
@@ -98,6 +99,12 @@ func (a *Agent) inspectMachine(ctx context.Context) error {
 	if a.major < 15 || minor < oldestMinor[a.major] {
 		return fmt.Errorf("%s has PostgreSQL %d.%d: want at least 15.13, 16.9 or 17.5", a.cfg.BinDir, a.major, minor)
 	}
+	host, _, _ := net.SplitHostPort(a.cfg.Listen)
+	l, err := net.Listen("tcp", net.JoinHostPort(host, "0"))
+	if err != nil {
+		return fmt.Errorf("listen: %s is not an address of this machine: %w", host, err)
+	}
+	_ = l.Close()                                        // it has no connections
 	self, err := user.LookupId(fmt.Sprint(os.Geteuid())) // user.Current is cached from before a switch of users
 	if err != nil {
 		return err

@@ -313,7 +313,7 @@ func (m *machine) start() {
 	if slices.Index(m.c.machines, m) < m.c.founders {
 		m.cairn.Args = append(m.cairn.Args, "--bootstrap-expect", fmt.Sprint(m.c.founders))
 	}
-	m.cairn.Stderr = log
+	m.cairn.Stderr, m.cairn.Env = log, append(os.Environ(), "PGPASSWORD=other", "PGTARGETSESSIONATTRS=read-write") // as in an operator's shell
 	m.c.must(m.cairn.Start())
 }
 

@@ -72,7 +72,7 @@ func parseConfig(data []byte, dir string) (c Config, err error) {
 	d := yaml.NewDecoder(bytes.NewReader(data))
 	d.KnownFields(true)
 	if err := d.Decode(&c); err != nil && !errors.Is(err, io.EOF) {
-		return c, err
+		return c, errors.New(strings.NewReplacer("field ", "key ", "not found in type postgres.Config", "is unknown").Replace(err.Error()))
 	}
 	resolve := func(path string) string {
 		if path == "" || path == "none" {

@@ -385,3 +385,13 @@ func TestHandOverLeavesNoGapInArchive(t *testing.T) {
 		t.Errorf("the archive lacks %s", segment)
 	}
 }
+
+func TestPrimaryWarnsThatCommitsWait(t *testing.T) {
+	c := startCluster(t, nil)
+	p := c.primary()
+	c.pause()
+	for _, m := range c.others(p) {
+		m.byHand("pg_ctl", "stop", "-D", m.path("pg/0/data"))
+	}
+	c.awaitOutput("shard show pg/0", p.name+": commits wait, because too few standbys stream")
+}

@@ -55,7 +55,6 @@ func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
 		return err
 	}
 	p.open.Store(true)
-	in.warn(aboutProblem, "")
 	in.log.Info("leading", "epoch", c.Epoch, "timeline", c.History, "rule", quorumRule(c), "took", time.Since(start).Round(time.Millisecond))
 	return nil
 }
@@ -203,6 +202,16 @@ func findSender(senders []sender, name string) sender {
 		return senders[i]
 	}
 	return sender{}
+}
+
+// majorityStreams reports whether the leader c and the standbys that stream under the given names are a quorum.
+func majorityStreams(c shard.Copy, senders []sender, name func(replica uint64) string) bool {
+	return c.Committed(func(m shard.Member) uint64 {
+		if s := findSender(senders, name(m.Replica)); m.Replica == c.Replica || s.Streaming && s.Replayed > 0 {
+			return 1
+		}
+		return 0
+	}) == 1
 }
 
 // barrier commits a record, waits until a majority of c's members has it, and returns its LSN.

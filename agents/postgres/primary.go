@@ -22,6 +22,8 @@ type primary struct {
 	epoch shard.Epoch
 	leads func() bool
 
+	quorumAt time.Time // when the monitor last saw enough standbys
+
 	// Guarded by instance.calls.
 	rule      string // that all WAL senders are known to use
 	successor int    // pid of the WAL sender for the hand-over that was prepared last
@@ -33,7 +35,7 @@ type primary struct {
 
 // watchPrimary starts the task. It kills the server if that hangs or stays without a lease.
 func (in *instance) watchPrimary(c shard.Copy) *primary {
-	p := &primary{in: in, epoch: c.Epoch, leads: c.Leads, rule: quorumRule(c)}
+	p := &primary{in: in, epoch: c.Epoch, leads: c.Leads, rule: quorumRule(c), quorumAt: time.Now()}
 	p.members.Store(&c)
 	in.primary.Store(p)
 	in.observe(func(o *observation) { o.activity, o.Held.Position.Epoch = "leading", shard.Epoch(c.History) })
@@ -126,7 +128,14 @@ func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
 	if err != nil {
 		return err
 	}
-	return p.in.reportFollowers(ctx, conn, *p.members.Load(), senders)
+	c := p.members.Load()
+	if c.Async || majorityStreams(*c, senders, func(replica uint64) string { return voterName(replica, c.Epoch) }) {
+		p.quorumAt = time.Now()
+		p.in.warn(aboutProblem, "")
+	} else if time.Since(p.quorumAt) > stuckAfter {
+		p.in.warn(aboutProblem, "commits wait, because too few standbys stream")
+	}
+	return p.in.reportFollowers(ctx, conn, *c, senders)
 }
 
 // reportFollowers updates the status of a primary. A standby has caught up if it has what the primary had at the previous call.

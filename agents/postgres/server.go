@@ -209,10 +209,10 @@ func (s server) systemID() uint64 {
 	return binary.NativeEndian.Uint64(append(data, make([]byte, 8)...))
 }
 
-// environment returns the agent's environment with messages in English, and without variables that would redirect libpq.
+// environment returns the agent's environment with messages in English.
 func environment() (env []string) {
 	for _, v := range os.Environ() {
-		if !strings.HasPrefix(v, "PG") && !strings.HasPrefix(v, "LC_") && !strings.HasPrefix(v, "LANG") {
+		if !strings.HasPrefix(v, "LC_") && !strings.HasPrefix(v, "LANG") {
 			env = append(env, v)
 		}
 	}

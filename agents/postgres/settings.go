@@ -51,9 +51,10 @@ var fixedParameters = map[string]string{
 var roleParameters = []string{"config_file", "data_directory", "hba_file", "port", "primary_conninfo", "primary_slot_name", "synchronous_standby_names"}
 
 var (
-	parameterName = regexp.MustCompile(`^[a-zA-Z_]\w*(\.\w+)*$`)
-	parameterLine = regexp.MustCompile(`^\s*([\w.]+)\s*=\s*(.*?)\s*$`)
-	hbaBlock      = regexp.MustCompile(`(?s)# BEGIN cairn-postgres.*?# END cairn-postgres\n`)
+	parameterName     = regexp.MustCompile(`^[a-zA-Z_]\w*(\.\w+)*$`)
+	parameterLine     = regexp.MustCompile(`^\s*([\w.]+)\s*=\s*(.*?)\s*$`)
+	rejectedParameter = regexp.MustCompile(`LOG: (.*?)(?: in file "| \d{4}-\d\d-\d\d )`)
+	hbaBlock          = regexp.MustCompile(`(?s)# BEGIN cairn-postgres.*?# END cairn-postgres\n`)
 )
 
 func (s *Settings) validate() error {
@@ -102,10 +103,15 @@ func (a *Agent) checkSettings(ctx context.Context, s *Settings) error {
 		return err
 	}
 	defer os.RemoveAll(dir)
-	if err := os.WriteFile(filepath.Join(dir, "postgresql.conf"), []byte(formatParameters(s.Parameters)), 0o600); err != nil {
-		return err
+	for name, content := range map[string]string{"postgresql.conf": formatParameters(s.Parameters), "postgresql.auto.conf": ""} {
+		if err := os.WriteFile(filepath.Join(dir, name), []byte(content), 0o600); err != nil {
+			return err
+		}
 	}
 	if _, err := (server{bin: a.cfg.BinDir}).run(ctx, "postgres", "-C", "port", "-D", dir); err != nil {
+		if m := rejectedParameter.FindStringSubmatch(err.Error()); m != nil {
+			err = errors.New(m[1])
+		}
 		return fmt.Errorf("parameters: %w", err)
 	}
 	return nil

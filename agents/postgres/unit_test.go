@@ -95,7 +95,7 @@ func TestConfigErrorsNameTheKey(t *testing.T) {
 	for config, want := range map[string]string{
 		validConfig:                  "",
 		"":                           "password_file: required",
-		validConfig + "lisen: x":     "field lisen not found",
+		validConfig + "lisen: x":     "key lisen is unknown",
 		"listen: 0.0.0.0:5432":       "at which other nodes reach this one",
 		"listen: db1:http":           "listen:",
 		"unresponsive_after: 10ms":   "less than 1s",

@@ -95,6 +95,10 @@ func newStatus() *cobra.Command {
 		if *format == "json" {
 			return json.NewEncoder(os.Stdout).Encode(all)
 		}
+		if len(all) == 0 {
+			fmt.Printf("this node has no copies: if the group does not exist, run cairn shard-group create %s --storage postgres\n", cfg.Group)
+			return nil
+		}
 		w, warnings := tabwriter.NewWriter(os.Stdout, 0, 0, 2, ' ', 0), ""
 		fmt.Fprintln(w, "SHARD\tPORT\tSTATE\tEPOCH\tTIMELINE\tLSN\tLAG")
 		for _, r := range all {

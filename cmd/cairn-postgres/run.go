@@ -11,6 +11,7 @@ import (
 	"os/user"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
@@ -36,6 +37,11 @@ cairn start --postgres FILE runs this command whenever no agent is running. Run 
 func run(ctx context.Context, cfg postgres.Config) (err error) {
 	if err := becomeUser(cfg); err != nil {
 		return err
+	}
+	for _, v := range os.Environ() { // libpq's variables would override the agent's password and the choice of servers
+		if name, _, _ := strings.Cut(v, "="); strings.HasPrefix(name, "PG") {
+			_ = os.Unsetenv(name) // the name is valid
+		}
 	}
 	lock, err := lockDirectory(cfg)
 	if err != nil {

@@ -15,7 +15,7 @@ const shardPoll = 50 * time.Millisecond
 func awaitLeaders(ctx context.Context, e env, cl clusterpb.ClusterClient, group string) error {
 	var reported time.Time
 	var waiting uint32
-	return pollShards(ctx, cl, &clusterpb.ListShardsRequest{Group: group}, "cairn shard ls "+group, func(resp *clusterpb.ListShardsResponse) bool {
+	return pollShards(ctx, cl, &clusterpb.ListShardsRequest{Group: group}, "cairn shard show "+shardName(group, 0), func(resp *clusterpb.ListShardsResponse) bool {
 		n := toGroupStatusView(resp.Group).Leaderless
 		if n > 0 && n != waiting && time.Since(reported) > time.Second {
 			waiting, reported = n, time.Now()

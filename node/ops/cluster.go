@@ -100,6 +100,9 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID)
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
+			if st.Descriptor.GetShard() != nil {
+				return status.Errorf(codes.Unavailable, "hand-over to %s timed out for %s: see the reason with cairn range show %[2]s", to, id)
+			}
 			return status.Errorf(codes.Unavailable, "transfer of leadership to %s timed out for %s: its replica may be behind; check with cairn range why %[2]s", to, id)
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
@@ -18,6 +19,7 @@ type handOver struct {
 	to      base.ReplicaID
 	until   time.Time // when the request expires
 	release func()    // of its slot in Shards.handOvers; idempotent
+	refusal string    // of the last PrepareYield; used only by the copy's steps
 }
 
 // successor returns the replica that should lead, or 0.
@@ -51,8 +53,7 @@ func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
 // yield stops a copy for its successor.
 func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
 	epoch, to := shard.Epoch(f.Descriptor.ShardLeader.Epoch), s.member(c, desc.Replica(f.Descriptor, step.To))
-	if err := c.prepareYield(ctx, epoch, to); err != nil {
-		s.cfg.Logger.Info("hand-over failed; the leader continues", "shard", c.name, "reason", reasonOf(err))
+	if !s.prepareYield(ctx, c, epoch, to) {
 		return nil
 	}
 	s.store.KeepAwake(c.id) // before clients have to wait for it
@@ -79,22 +80,34 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 	return nil
 }
 
-// prepareYield lets the storage do the slow part of a hand-over. That time does not count against the request. After an error the request has ended.
-func (c *localCopy) prepareYield(ctx context.Context, e shard.Epoch, to shard.Member) error {
+// prepareYield lets the storage do the slow part of a hand-over. That time does not count against the request. If the storage refuses, the request ends after a
+// pause, because its sender repeats it at once.
+func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, to shard.Member) (ok bool) {
 	supervisor, ok := c.group.Storage.(shard.Supervisor)
 	if !ok {
-		return nil
+		return true
 	}
-	ctx, cancel := context.WithTimeout(ctx, prepareTimeout)
+	call, cancel := context.WithTimeout(ctx, prepareTimeout)
 	defer cancel()
 	c.update(func() { c.handOver.until = time.Now().Add(prepareTimeout) })
-	err := supervisor.PrepareYield(ctx, c.shard, e, to)
+	err := supervisor.PrepareYield(call, c.shard, e, to)
+	if reason := reasonOf(err); ctx.Err() == nil && reason != c.handOver.refusal {
+		if c.handOver.refusal = reason; err != nil {
+			s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_REFUSED, Message: "cannot hand over: " + reason})
+		}
+	}
+	if err != nil {
+		select {
+		case <-time.After(transferRetry):
+		case <-ctx.Done():
+		}
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.handOver.until = time.Now().Add(handOverTimeout); err != nil {
 		c.handOver.to = 0
 	}
-	return err
+	return err == nil
 }
 
 // acquireSlot waits until few other copies have stopped for a hand-over, so that each pause is short. It returns false if the request has expired.
