@@ -35,7 +35,7 @@ const (
 // connect opens a session on the local server. options are added to the connection string.
 func (in *instance) connect(ctx context.Context, options ...string) (*pgx.Conn, error) {
 	if !in.server.running() {
-		return nil, in.server.exitError()
+		return nil, in.server.exitError(startFailure)
 	}
 	p := in.server.readPIDFile()
 	if p.socketDir == "" {

@@ -226,7 +226,7 @@ func (in *instance) ensureRunning(ctx context.Context) error {
 		return nil
 	}
 	if time.Since(in.lastStart) < startInterval {
-		return refusal{in.server.exitError()}
+		return refusal{in.server.exitError(startFailure)}
 	}
 	control, err := in.prepareStart(ctx)
 	if err != nil {

@@ -44,6 +44,8 @@ const (
 	archivePatience = 10 * time.Second
 	// maxLogBytes is the size at which a server's log is rotated. One previous file is kept.
 	maxLogBytes = 32 << 20
+	// logTailBytes is the end of a log that is searched for the cause of an exit. Each session may have logged a line since.
+	logTailBytes = 16 << 10
 	// slotDiskShare is the part of the file system that slots may fill with WAL: one in this many bytes.
 	slotDiskShare = 4
 	// maxSocketPath is the limit of Linux for the path of a Unix socket.

@@ -107,7 +107,7 @@ func (p *primary) monitor(ctx context.Context) error {
 			_, _ = conn.WaitForNotification(idle) // there are none, but the session ends with the postmaster
 			cancel()
 		case !p.in.server.running():
-			return p.in.server.exitError()
+			return p.in.server.exitError(crash)
 		case p.in.server.readPIDFile().pid != postmaster:
 			return errors.New("the server was restarted by hand")
 		case p.in.state.Load().Paused: // an operator may be stopping it
@@ -192,7 +192,9 @@ func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restart
 	).Scan(&module, &requests, &weakened); err != nil {
 		return false, err
 	}
-	if err := checkConfigFiles(ctx, conn); err != nil {
+	if err := checkConfigFiles(ctx, conn); conn.IsClosed() || ctx.Err() != nil {
+		return false, errors.Join(err, ctx.Err())
+	} else if err != nil {
 		in.warn(aboutSettings, "%v", err)
 	} else if weakened != "" {
 		in.warn(aboutSettings, "%s, so a failover may lose acknowledged commits", weakened)

@@ -142,28 +142,32 @@ func (s server) start(ctx context.Context, options []string) error {
 	defer exited(nil)
 	go func() { exited(cmd.Wait()) }()
 	if poll(ctx, func() (bool, error) { return s.readPIDFile().pid == cmd.Process.Pid, nil }) != nil {
-		return s.exitError()
+		return s.exitError(startFailure)
 	}
 	return nil
 }
 
-var fatalLine = regexp.MustCompile(`(?m)\b(?:FATAL|PANIC): +(.*)$|\bLOG: +(.* was terminated by signal .*|could not bind .*|database system is ready.*)$`)
+// Lines of the log that explain an exit. While a server runs, FATAL only ends a session.
+var (
+	startFailure = regexp.MustCompile(`(?m)\b(?:FATAL|PANIC): +(.*)$|\bLOG: +(.* was terminated by signal .*|database system is ready.*)$`)
+	crash        = regexp.MustCompile(`(?m)\bPANIC: +(.*)$|\bLOG: +(.* was terminated by signal .*|database system is ready.*)$`)
+)
 
-// exitError describes why the server is not running, according to the end of its log.
-func (s server) exitError() error {
+// exitError describes why the server is not running, according to the last line of its log that matches.
+func (s server) exitError(lines *regexp.Regexp) error {
 	f, err := os.Open(s.log)
 	if err != nil {
 		return errNotRunning
 	}
 	defer f.Close()
-	_, _ = f.Seek(-2048, io.SeekEnd) // a shorter log is read from its start
+	_, _ = f.Seek(-logTailBytes, io.SeekEnd) // a shorter log is read from its start
 	tail, _ := io.ReadAll(f)
 	reason := ""
-	for _, m := range fatalLine.FindAllSubmatch(tail, -1) {
+	for _, m := range lines.FindAllSubmatch(tail, -1) {
 		switch line := string(m[1]) + string(m[2]); {
 		case strings.HasPrefix(line, "database system is ready"):
 			reason = ""
-		case !strings.HasPrefix(line, "terminating ") && !strings.HasPrefix(line, "the database system is"): // consequences
+		case !strings.HasPrefix(line, "terminating ") && !strings.HasPrefix(line, "the database system is"): // those are consequences
 			reason = "; its last error: " + line
 		}
 	}

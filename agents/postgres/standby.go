@@ -140,7 +140,7 @@ func (s *standby) runServer(ctx context.Context, st *state) error {
 		}
 	}
 	if st.Rewinds > 0 && !s.lastStart.IsZero() && !s.server.running() {
-		s.log.Warn("the server has failed after a rewind", "error", s.server.exitError())
+		s.log.Warn("the server has failed after a rewind", "error", s.server.exitError(startFailure))
 		return errors.Join(progress("cloning"), s.update(func(s *state) { s.Phase = partial }))
 	}
 	return s.ensureRunning(ctx)
@@ -337,7 +337,7 @@ func (s *standby) upkeep(task context.Context) error {
 		return errors.Join(err, s.reconfigure())
 	}
 	slots, err := s.syncSlots(ctx, local, leader)
-	if err != nil && !leader.IsClosed() {
+	if err != nil && !leader.IsClosed() && !local.IsClosed() && task.Err() == nil {
 		s.warn(aboutSlots, "logical slots may not survive a failover to this standby: %v", err)
 	}
 	if err := s.reconfigure(); err != nil {

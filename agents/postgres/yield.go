@@ -84,7 +84,7 @@ func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Posit
 			return at, fmt.Errorf("the shutdown has not completed: %w", err)
 		}
 		if done = control["Database cluster state"] == "shut down"; exited && !done {
-			return at, server.exitError()
+			return at, server.exitError(crash)
 		}
 		server.signalAll("walsender", syscall.SIGTERM, p.successor) // a standby or logical consumer that does not read holds up the shutdown
 	}
