@@ -298,6 +298,7 @@ func (l *Loop) emitApply(g *group, m *raftpb.Message) {
 	g.applying = append(g.applying, pendingApply{index: last.GetIndex(), resp: m.GetResponses()})
 	l.eff.Applies = append(l.eff.Applies, Apply{Range: g.id, Entries: entries})
 	l.eff.Failed = g.proposals.onCommitted(last.GetIndex(), g.log.Term, g.notLeader, l.eff.Failed)
+	l.eff.Failed = g.proposals.onTermCommitted(last.GetTerm(), g.notLeader, l.eff.Failed)
 }
 
 // emitMessage emits a message to another replica. The driver builds snapshots.

@@ -69,6 +69,14 @@ func TestOnlyUnknownOutcomesAreAmbiguous(t *testing.T) {
 			t.Errorf("got hint %+v", nl)
 		}
 	})
+	t.Run("an entry of a later term is committed before the index", func(t *testing.T) {
+		l := led(t)
+		eff := l.step(Events{Messages: []Message{message(3, msgApp(7, 6, 12, 13, 13))}}) // the log now ends at 13
+		got := append(ends(eff.Failed), ends(l.step(l.durable()).Failed)...)
+		if !slices.Equal(got, []string{"13 not leader", "14 not leader"}) {
+			t.Fatalf("got outcomes %v, want 13 and 14 to fail", got)
+		}
+	})
 	t.Run("a snapshot replaces the entries", func(t *testing.T) {
 		l := led(t)
 		eff := l.step(Events{Admin: []Admin{l.snapshot(7, 100)}})

@@ -18,6 +18,7 @@ type proposals struct {
 	appended       []appendedProposal // sorted by index
 	dropped        []ProposalID       // Raft appended something else in their place
 	lastConfChange uint64             // upper bound for the index of an unapplied conf change
+	committedTerm  uint64             // appended has no proposal of an earlier term
 }
 
 type appendedProposal struct {
@@ -76,6 +77,22 @@ func (p *proposals) onCommitted(last uint64, termAt func(uint64) (uint64, error)
 	if len(p.appended) == 0 {
 		p.appended = nil
 	}
+	return failed
+}
+
+// onTermCommitted fails the proposals of earlier terms that onCommitted has left, because terms never decrease along a
+// log. An idle range may never reach their indexes.
+func (p *proposals) onTermCommitted(term uint64, refusal func() error, failed []Failed) []Failed {
+	if term == p.committedTerm {
+		return failed
+	}
+	p.committedTerm = term
+	p.appended = slices.DeleteFunc(p.appended, func(x appendedProposal) bool {
+		if x.term < term {
+			failed = append(failed, Failed{x.id, refusal()})
+		}
+		return x.term < term
+	})
 	return failed
 }
 
