@@ -58,8 +58,11 @@ func (in *instance) disconnect(ctx context.Context) error {
 
 // killPrimary kills the server if it may be a primary. A shutdown would wait for sessions and standbys.
 func (in *instance) killPrimary(ctx context.Context) error {
-	if !in.state.Load().Primary {
+	switch st := in.state.Load(); {
+	case !st.Primary:
 		return nil
+	case st.Paused && !exists(in.server.path("postmaster.pid")) && exists(in.server.path("standby.signal")): // an operator has stopped it, and may be starting it
+		return in.update(func(s *state) { s.Primary = false })
 	}
 	if in.server.running() {
 		in.log.Info("killing the primary", "reason", "its epoch has ended")

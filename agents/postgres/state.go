@@ -15,10 +15,10 @@ import (
 
 // phase describes the data of a copy. Only a whole copy acknowledges commits.
 //
-//	absent ─▶ empty ─┬─ initdb ───────────────────────────────▶ whole
-//	   └────▶ lost ──┴─▶ partial ── clone ──▶ recovering ─────────▲ │
-//	                        ▲  └─── rewind ──────▲                  │
-//	                        └───────────────────────────────────────┘
+//	first copy     absent → whole
+//	new copy       absent → empty → partial → recovering → whole
+//	rewind, clone  whole → partial → recovering → whole
+//	lost data      whole → lost → partial → recovering → whole
 type phase string
 
 const (
