@@ -71,7 +71,7 @@ func (s *Settings) validate() error {
 	return errors.Join(errs...)
 }
 
-// Apply makes all servers of this node use new settings, and returns a hash of the values that each running server reports afterwards. If PostgreSQL rejects
+// Apply makes all servers of this node use new settings, and returns a hash of the values that each healthy server reports afterwards. If PostgreSQL rejects
 // the settings, nothing changes. For parameters that need it, standbys restart later, one at a time, and a primary at its next hand-over.
 func (a *Agent) Apply(ctx context.Context, s Settings) (hashes map[shard.ID]string, err error) {
 	if err := a.checkSettings(ctx, &s); err != nil {
@@ -82,10 +82,13 @@ func (a *Agent) Apply(ctx context.Context, s Settings) (hashes map[shard.ID]stri
 	previous := a.settings.Swap(&s)
 	hashes = map[shard.ID]string{}
 	for _, in := range a.all() {
-		if st := in.state.Load(); !st.hasData() || st.Paused || st.Released || !in.server.running() {
+		if st := in.state.Load(); !st.hasData() || st.Paused || st.Released {
 			continue
 		}
-		if hashes[in.id], err = in.applySettings(ctx); err != nil {
+		if err = in.reconfigure(); err == nil && in.isHealthy() { // the others may be starting or stopping
+			hashes[in.id], err = in.hashSettings(ctx)
+		}
+		if err != nil {
 			a.settings.Store(previous) // the other copies return to them at their next upkeep
 			return nil, errors.Join(fmt.Errorf("shard %d: %w", in.id, err), in.reconfigure())
 		}
@@ -117,10 +120,12 @@ func (a *Agent) checkSettings(ctx context.Context, s *Settings) error {
 	return nil
 }
 
-func (in *instance) applySettings(ctx context.Context) (hash string, err error) {
-	if err := in.reconfigure(); err != nil {
-		return "", err
-	}
+func (in *instance) isHealthy() bool {
+	return in.primary.Load() != nil || in.observe(func(*observation) {}).streaming
+}
+
+// hashSettings reloads the server, and returns a hash of the managed values that it reports. It fails if the server rejects pg_hba.conf.
+func (in *instance) hashSettings(ctx context.Context) (hash string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	conn, err := in.connectReloaded(ctx)

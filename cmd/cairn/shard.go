@@ -51,7 +51,7 @@ is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 	completeValues(c, "election", "cairn", "database")
 	constraints := c.Flags().StringSlice("constraint", nil, "`CONSTRAINT` for the nodes of the copies, such as +region=eu:2 (see cairn policy set --help)")
 	leaders := c.Flags().StringSlice("leaders", nil, "`PREFERENCE` for the nodes of the leaders, such as +zone=a")
-	wait := c.Flags().Bool("wait", false, "return only when every shard serves clients")
+	wait := c.Flags().Bool("wait", false, "return only when every shard serves clients, and all its copies have caught up")
 	dry := dryRunFlag(c)
 	c.MarkFlagsOneRequired("shards", "storage")
 	c.MarkFlagsMutuallyExclusive("election", "storage")
@@ -95,7 +95,7 @@ is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 			return out.value(map[string]any{"name": args[0], "shards": *shards, "dry_run": true}, "would create shard group %s with %s\n", args[0], plural(int(*shards), "shard", "shards"))
 		}
 		if *wait {
-			if err := awaitLeaders(ctx, e, cl, args[0]); err != nil {
+			if err := awaitShards(ctx, e, cl, args[0]); err != nil {
 				return err
 			}
 		}

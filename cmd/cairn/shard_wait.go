@@ -8,21 +8,42 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 )
 
-// shardPoll is the interval at which commands ask whether shards serve. It is short compared with the promotion of a database server.
-const shardPoll = 50 * time.Millisecond
+const (
+	// shardPoll is the interval at which commands ask whether shards serve. It is short compared with the promotion of a database server.
+	shardPoll = 50 * time.Millisecond
+	// progressInterval separates the lines that report a wait.
+	progressInterval = 5 * time.Second
+)
 
-// awaitLeaders waits until all shards of a group serve, and reports the progress.
-func awaitLeaders(ctx context.Context, e env, cl clusterpb.ClusterClient, group string) error {
+// awaitShards waits until all shards of a group serve and have all their copies, and reports the progress.
+func awaitShards(ctx context.Context, e env, cl clusterpb.ClusterClient, group string) error {
+	req := &clusterpb.ListShardsRequest{Group: group, Limit: ^uint32(0)}
 	var reported time.Time
-	var waiting uint32
-	return pollShards(ctx, cl, &clusterpb.ListShardsRequest{Group: group}, "cairn shard show "+shardName(group, 0), func(resp *clusterpb.ListShardsResponse) bool {
-		n := toGroupStatusView(resp.Group).Leaderless
-		if n > 0 && n != waiting && time.Since(reported) > time.Second {
-			waiting, reported = n, time.Now()
-			fmt.Fprintf(e.err, "waiting for the leader of %s\n", plural(int(n), "shard", "shards"))
+	return pollShards(ctx, cl, req, func(resp *clusterpb.ListShardsResponse) bool {
+		for _, st := range resp.Shards {
+			if !isComplete(st) {
+				break
+			}
+			req.First++
 		}
-		return n == 0
+		total := resp.Group.GetRecord().GetShardGroup().GetShards()
+		if req.First < total && time.Since(reported) > progressInterval {
+			reported = time.Now()
+			fmt.Fprintf(e.err, "waiting for %s and its copies (%d of %d shards are ready)\n", shardName(group, req.First), req.First, total)
+		}
+		return req.First >= total
 	})
+}
+
+// isComplete reports whether a shard serves, and all its other copies have caught up.
+func isComplete(st *clusterpb.ShardStatus) bool {
+	v, caughtUp := toShardView(st), 0
+	for _, f := range copyOn(st, v.Leader).GetFollowers() {
+		if f.CaughtUp {
+			caughtUp++
+		}
+	}
+	return v.Leader != 0 && caughtUp >= len(v.Copies)-1
 }
 
 // awaitLeader waits until a shard serves. A database may need some time after Cairn has chosen the leader.
@@ -31,12 +52,12 @@ func awaitLeader(ctx context.Context, cl clusterpb.ClusterClient, name string) e
 	if err != nil {
 		return err
 	}
-	return pollShards(ctx, cl, &clusterpb.ListShardsRequest{Group: group, First: n, Limit: 1}, "cairn shard show "+name, func(resp *clusterpb.ListShardsResponse) bool {
+	return pollShards(ctx, cl, &clusterpb.ListShardsRequest{Group: group, First: n, Limit: 1}, func(resp *clusterpb.ListShardsResponse) bool {
 		return toShardView(resp.Shards[0]).Leader != 0
 	})
 }
 
-func pollShards(ctx context.Context, cl clusterpb.ClusterClient, req *clusterpb.ListShardsRequest, help string, done func(*clusterpb.ListShardsResponse) bool) error {
+func pollShards(ctx context.Context, cl clusterpb.ClusterClient, req *clusterpb.ListShardsRequest, done func(*clusterpb.ListShardsResponse) bool) error {
 	for {
 		if resp, err := cl.ListShards(ctx, req); err == nil && done(resp) {
 			return nil
@@ -44,7 +65,7 @@ func pollShards(ctx context.Context, cl clusterpb.ClusterClient, req *clusterpb.
 		select {
 		case <-time.After(shardPoll):
 		case <-ctx.Done():
-			return fmt.Errorf("no copy serves clients yet: see %s", help)
+			return fmt.Errorf("the shard is not ready yet: see cairn shard show %s", shardName(req.Group, req.First))
 		}
 	}
 }
