@@ -86,7 +86,11 @@ func TestQueueVisitsEachAddedRange(t *testing.T) {
 			if rapid.Bool().Draw(t, "pauses") {
 				pause = time.Duration(rapid.IntRange(0, 50).Draw(t, "pause")) * time.Millisecond
 			}
-			return visit{time.Duration(rapid.IntRange(0, 100).Draw(t, "takes")) * time.Millisecond, pause}
+			takes := time.Duration(rapid.IntRange(0, 100).Draw(t, "takes")) * time.Millisecond
+			if takes == 0 && pause == 0 { // a plan of only such visits would never let the simulated clock advance
+				pause = time.Millisecond
+			}
+			return visit{takes, pause}
 		}), 1, 50).Draw(rt, "visits")
 
 		v := newVisits()
