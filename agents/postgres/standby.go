@@ -346,6 +346,9 @@ func (s *standby) upkeep(task context.Context) error {
 	if ok, err := s.lockRestart(ctx, leader, mayRestart && (pending || len(slots) > 0)); !ok {
 		return err
 	}
+	s.agent.applying.Lock() // the Apply that has caused the restart may still be checking the server
+	s.observe(func(o *observation) { o.streaming = false })
+	s.agent.applying.Unlock()
 	if err := s.stop(task, "settings or logical slots need a restart"); err != nil {
 		return err
 	}
