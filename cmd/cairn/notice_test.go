@@ -69,6 +69,8 @@ func TestSlowCallPrintsLeaderlessRanges(t *testing.T) {
 	address := serveFake(t, &stuckNode{fakeNode{status: leaderlessStatus()}, w.printed}, nil)
 	var out bytes.Buffer
 	code := run(t.Context(), env{out: &out, err: w, getenv: func(string) string { return "" }}, []string{"keyspace", "ls", "--host", address})
+	w.mu.Lock()
+	defer w.mu.Unlock()
 	if got := w.buf.String(); code != exitOK || got != leaderlessNotice {
 		t.Errorf("got exit code %d, %q; want 0, %q", code, got, leaderlessNotice)
 	}
