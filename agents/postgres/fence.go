@@ -15,7 +15,7 @@ import (
 
 // fence refuses all epochs below e, and returns what the copy holds.
 func (in *instance) fence(ctx context.Context, e shard.Epoch) (shard.Held, error) {
-	if in.taskRuns(e) { // a late call must not stop the work of its own epoch
+	if in.taskRuns(e) { // a late call must not stop the task that already runs at this epoch
 		return shard.Held{}, fmt.Errorf("epoch %d has a leader already", e)
 	}
 	if err := in.accept(ctx, e); err != nil {

@@ -117,7 +117,7 @@ func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err
 	if err := errors.Join(err, checkConfigFiles(ctx, conn)); err != nil {
 		return nil, err
 	}
-	// A server that has the history file of a timeline that it never reached would name that timeline as the parent of its own.
+	// A server that has the history file of a timeline that it never reached would record that timeline as the parent of the new one.
 	restart := in.server.newestHistory() > at.Epoch || len(pending) > 0 && !in.state.Load().Paused
 	if restart {
 		local.close()
