@@ -1894,6 +1894,266 @@ func (*SetPausedResponse) Descriptor() ([]byte, []int) {
 	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{34}
 }
 
+type Config struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	Settings      []byte                 `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"` // a JSON object
+	Features      []string               `protobuf:"bytes,3,rep,name=features,proto3" json:"features,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Config) Reset() {
+	*x = Config{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Config) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Config) ProtoMessage() {}
+
+func (x *Config) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Config.ProtoReflect.Descriptor instead.
+func (*Config) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *Config) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *Config) GetSettings() []byte {
+	if x != nil {
+		return x.Settings
+	}
+	return nil
+}
+
+func (x *Config) GetFeatures() []string {
+	if x != nil {
+		return x.Features
+	}
+	return nil
+}
+
+type ConfigureRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Config        *Config                `protobuf:"bytes,1,opt,name=config,proto3" json:"config,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConfigureRequest) Reset() {
+	*x = ConfigureRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConfigureRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConfigureRequest) ProtoMessage() {}
+
+func (x *ConfigureRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConfigureRequest.ProtoReflect.Descriptor instead.
+func (*ConfigureRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *ConfigureRequest) GetConfig() *Config {
+	if x != nil {
+		return x.Config
+	}
+	return nil
+}
+
+type ConfigureResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConfigureResponse) Reset() {
+	*x = ConfigureResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConfigureResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConfigureResponse) ProtoMessage() {}
+
+func (x *ConfigureResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConfigureResponse.ProtoReflect.Descriptor instead.
+func (*ConfigureResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{37}
+}
+
+type VerifyRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Config        *Config                `protobuf:"bytes,1,opt,name=config,proto3" json:"config,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifyRequest) Reset() {
+	*x = VerifyRequest{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifyRequest) ProtoMessage() {}
+
+func (x *VerifyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifyRequest.ProtoReflect.Descriptor instead.
+func (*VerifyRequest) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *VerifyRequest) GetConfig() *Config {
+	if x != nil {
+		return x.Config
+	}
+	return nil
+}
+
+type VerifyResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Differences   map[string]string      `protobuf:"bytes,1,rep,name=differences,proto3" json:"differences,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Features      []string               `protobuf:"bytes,2,rep,name=features,proto3" json:"features,omitempty"`
+	Problem       string                 `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`
+	Requests      uint64                 `protobuf:"varint,4,opt,name=requests,proto3" json:"requests,omitempty"`
+	Errors        uint64                 `protobuf:"varint,5,opt,name=errors,proto3" json:"errors,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *VerifyResponse) Reset() {
+	*x = VerifyResponse{}
+	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *VerifyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*VerifyResponse) ProtoMessage() {}
+
+func (x *VerifyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_agentpb_agent_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use VerifyResponse.ProtoReflect.Descriptor instead.
+func (*VerifyResponse) Descriptor() ([]byte, []int) {
+	return file_api_agentpb_agent_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *VerifyResponse) GetDifferences() map[string]string {
+	if x != nil {
+		return x.Differences
+	}
+	return nil
+}
+
+func (x *VerifyResponse) GetFeatures() []string {
+	if x != nil {
+		return x.Features
+	}
+	return nil
+}
+
+func (x *VerifyResponse) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+func (x *VerifyResponse) GetRequests() uint64 {
+	if x != nil {
+		return x.Requests
+	}
+	return 0
+}
+
+func (x *VerifyResponse) GetErrors() uint64 {
+	if x != nil {
+		return x.Errors
+	}
+	return 0
+}
+
 var File_api_agentpb_agent_proto protoreflect.FileDescriptor
 
 const file_api_agentpb_agent_proto_rawDesc = "" +
@@ -2017,7 +2277,25 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x10SetPausedRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\"\x13\n" +
-	"\x11SetPausedResponse2\x9f\b\n" +
+	"\x11SetPausedResponse\"Z\n" +
+	"\x06Config\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x1a\n" +
+	"\bsettings\x18\x02 \x01(\fR\bsettings\x12\x1a\n" +
+	"\bfeatures\x18\x03 \x03(\tR\bfeatures\"B\n" +
+	"\x10ConfigureRequest\x12.\n" +
+	"\x06config\x18\x01 \x01(\v2\x16.cairn.agent.v1.ConfigR\x06config\"\x13\n" +
+	"\x11ConfigureResponse\"?\n" +
+	"\rVerifyRequest\x12.\n" +
+	"\x06config\x18\x01 \x01(\v2\x16.cairn.agent.v1.ConfigR\x06config\"\x8d\x02\n" +
+	"\x0eVerifyResponse\x12Q\n" +
+	"\vdifferences\x18\x01 \x03(\v2/.cairn.agent.v1.VerifyResponse.DifferencesEntryR\vdifferences\x12\x1a\n" +
+	"\bfeatures\x18\x02 \x03(\tR\bfeatures\x12\x18\n" +
+	"\aproblem\x18\x03 \x01(\tR\aproblem\x12\x1a\n" +
+	"\brequests\x18\x04 \x01(\x04R\brequests\x12\x16\n" +
+	"\x06errors\x18\x05 \x01(\x04R\x06errors\x1a>\n" +
+	"\x10DifferencesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xba\t\n" +
 	"\x05Agent\x12G\n" +
 	"\x06Attach\x12\x1d.cairn.agent.v1.AttachRequest\x1a\x1e.cairn.agent.v1.AttachResponse\x12A\n" +
 	"\x04Lend\x12\x1b.cairn.agent.v1.LendRequest\x1a\x1c.cairn.agent.v1.LendResponse\x12D\n" +
@@ -2032,7 +2310,9 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\aLatency\x12\x1e.cairn.agent.v1.LatencyRequest\x1a\x1f.cairn.agent.v1.LatencyResponse\x12Y\n" +
 	"\fLimitCopying\x12#.cairn.agent.v1.LimitCopyingRequest\x1a$.cairn.agent.v1.LimitCopyingResponse\x12Y\n" +
 	"\fPrepareYield\x12#.cairn.agent.v1.PrepareYieldRequest\x1a$.cairn.agent.v1.PrepareYieldResponse\x12P\n" +
-	"\tSetPaused\x12 .cairn.agent.v1.SetPausedRequest\x1a!.cairn.agent.v1.SetPausedResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
+	"\tSetPaused\x12 .cairn.agent.v1.SetPausedRequest\x1a!.cairn.agent.v1.SetPausedResponse\x12P\n" +
+	"\tConfigure\x12 .cairn.agent.v1.ConfigureRequest\x1a!.cairn.agent.v1.ConfigureResponse\x12G\n" +
+	"\x06Verify\x12\x1d.cairn.agent.v1.VerifyRequest\x1a\x1e.cairn.agent.v1.VerifyResponseB&Z$github.com/cairndb/cairn/api/agentpbb\x06proto3"
 
 var (
 	file_api_agentpb_agent_proto_rawDescOnce sync.Once
@@ -2046,7 +2326,7 @@ func file_api_agentpb_agent_proto_rawDescGZIP() []byte {
 	return file_api_agentpb_agent_proto_rawDescData
 }
 
-var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_api_agentpb_agent_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_api_agentpb_agent_proto_goTypes = []any{
 	(*AttachRequest)(nil),        // 0: cairn.agent.v1.AttachRequest
 	(*AttachResponse)(nil),       // 1: cairn.agent.v1.AttachResponse
@@ -2083,58 +2363,71 @@ var file_api_agentpb_agent_proto_goTypes = []any{
 	(*PrepareYieldResponse)(nil), // 32: cairn.agent.v1.PrepareYieldResponse
 	(*SetPausedRequest)(nil),     // 33: cairn.agent.v1.SetPausedRequest
 	(*SetPausedResponse)(nil),    // 34: cairn.agent.v1.SetPausedResponse
-	(*metapb.ShardPosition)(nil), // 35: cairn.meta.v1.ShardPosition
+	(*Config)(nil),               // 35: cairn.agent.v1.Config
+	(*ConfigureRequest)(nil),     // 36: cairn.agent.v1.ConfigureRequest
+	(*ConfigureResponse)(nil),    // 37: cairn.agent.v1.ConfigureResponse
+	(*VerifyRequest)(nil),        // 38: cairn.agent.v1.VerifyRequest
+	(*VerifyResponse)(nil),       // 39: cairn.agent.v1.VerifyResponse
+	nil,                          // 40: cairn.agent.v1.VerifyResponse.DifferencesEntry
+	(*metapb.ShardPosition)(nil), // 41: cairn.meta.v1.ShardPosition
 }
 var file_api_agentpb_agent_proto_depIdxs = []int32{
 	3,  // 0: cairn.agent.v1.LendRequest.changes:type_name -> cairn.agent.v1.Right
 	5,  // 1: cairn.agent.v1.LendResponse.loads:type_name -> cairn.agent.v1.Load
 	6,  // 2: cairn.agent.v1.Copy.leader:type_name -> cairn.agent.v1.Member
 	6,  // 3: cairn.agent.v1.Copy.members:type_name -> cairn.agent.v1.Member
-	35, // 4: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
-	35, // 5: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
+	41, // 4: cairn.agent.v1.Held.position:type_name -> cairn.meta.v1.ShardPosition
+	41, // 5: cairn.agent.v1.Held.heard:type_name -> cairn.meta.v1.ShardPosition
 	8,  // 6: cairn.agent.v1.FenceResponse.held:type_name -> cairn.agent.v1.Held
 	7,  // 7: cairn.agent.v1.FollowRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 8: cairn.agent.v1.LeadRequest.copy:type_name -> cairn.agent.v1.Copy
 	7,  // 9: cairn.agent.v1.ConfirmRequest.copy:type_name -> cairn.agent.v1.Copy
 	6,  // 10: cairn.agent.v1.YieldRequest.to:type_name -> cairn.agent.v1.Member
-	35, // 11: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	41, // 11: cairn.agent.v1.YieldResponse.position:type_name -> cairn.meta.v1.ShardPosition
 	23, // 12: cairn.agent.v1.StatusResponse.copies:type_name -> cairn.agent.v1.CopyStatus
 	8,  // 13: cairn.agent.v1.CopyStatus.held:type_name -> cairn.agent.v1.Held
 	24, // 14: cairn.agent.v1.CopyStatus.followers:type_name -> cairn.agent.v1.Follower
 	6,  // 15: cairn.agent.v1.PrepareYieldRequest.to:type_name -> cairn.agent.v1.Member
-	0,  // 16: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
-	2,  // 17: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
-	9,  // 18: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
-	11, // 19: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
-	13, // 20: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
-	15, // 21: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
-	17, // 22: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
-	19, // 23: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
-	21, // 24: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
-	25, // 25: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
-	27, // 26: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
-	29, // 27: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
-	31, // 28: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
-	33, // 29: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
-	1,  // 30: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
-	4,  // 31: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
-	10, // 32: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
-	12, // 33: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
-	14, // 34: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
-	16, // 35: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
-	18, // 36: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
-	20, // 37: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
-	22, // 38: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
-	26, // 39: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
-	28, // 40: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
-	30, // 41: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
-	32, // 42: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
-	34, // 43: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
-	30, // [30:44] is the sub-list for method output_type
-	16, // [16:30] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	35, // 16: cairn.agent.v1.ConfigureRequest.config:type_name -> cairn.agent.v1.Config
+	35, // 17: cairn.agent.v1.VerifyRequest.config:type_name -> cairn.agent.v1.Config
+	40, // 18: cairn.agent.v1.VerifyResponse.differences:type_name -> cairn.agent.v1.VerifyResponse.DifferencesEntry
+	0,  // 19: cairn.agent.v1.Agent.Attach:input_type -> cairn.agent.v1.AttachRequest
+	2,  // 20: cairn.agent.v1.Agent.Lend:input_type -> cairn.agent.v1.LendRequest
+	9,  // 21: cairn.agent.v1.Agent.Fence:input_type -> cairn.agent.v1.FenceRequest
+	11, // 22: cairn.agent.v1.Agent.Follow:input_type -> cairn.agent.v1.FollowRequest
+	13, // 23: cairn.agent.v1.Agent.Lead:input_type -> cairn.agent.v1.LeadRequest
+	15, // 24: cairn.agent.v1.Agent.Confirm:input_type -> cairn.agent.v1.ConfirmRequest
+	17, // 25: cairn.agent.v1.Agent.Yield:input_type -> cairn.agent.v1.YieldRequest
+	19, // 26: cairn.agent.v1.Agent.Drop:input_type -> cairn.agent.v1.DropRequest
+	21, // 27: cairn.agent.v1.Agent.Status:input_type -> cairn.agent.v1.StatusRequest
+	25, // 28: cairn.agent.v1.Agent.Watch:input_type -> cairn.agent.v1.WatchRequest
+	27, // 29: cairn.agent.v1.Agent.Latency:input_type -> cairn.agent.v1.LatencyRequest
+	29, // 30: cairn.agent.v1.Agent.LimitCopying:input_type -> cairn.agent.v1.LimitCopyingRequest
+	31, // 31: cairn.agent.v1.Agent.PrepareYield:input_type -> cairn.agent.v1.PrepareYieldRequest
+	33, // 32: cairn.agent.v1.Agent.SetPaused:input_type -> cairn.agent.v1.SetPausedRequest
+	36, // 33: cairn.agent.v1.Agent.Configure:input_type -> cairn.agent.v1.ConfigureRequest
+	38, // 34: cairn.agent.v1.Agent.Verify:input_type -> cairn.agent.v1.VerifyRequest
+	1,  // 35: cairn.agent.v1.Agent.Attach:output_type -> cairn.agent.v1.AttachResponse
+	4,  // 36: cairn.agent.v1.Agent.Lend:output_type -> cairn.agent.v1.LendResponse
+	10, // 37: cairn.agent.v1.Agent.Fence:output_type -> cairn.agent.v1.FenceResponse
+	12, // 38: cairn.agent.v1.Agent.Follow:output_type -> cairn.agent.v1.FollowResponse
+	14, // 39: cairn.agent.v1.Agent.Lead:output_type -> cairn.agent.v1.LeadResponse
+	16, // 40: cairn.agent.v1.Agent.Confirm:output_type -> cairn.agent.v1.ConfirmResponse
+	18, // 41: cairn.agent.v1.Agent.Yield:output_type -> cairn.agent.v1.YieldResponse
+	20, // 42: cairn.agent.v1.Agent.Drop:output_type -> cairn.agent.v1.DropResponse
+	22, // 43: cairn.agent.v1.Agent.Status:output_type -> cairn.agent.v1.StatusResponse
+	26, // 44: cairn.agent.v1.Agent.Watch:output_type -> cairn.agent.v1.WatchResponse
+	28, // 45: cairn.agent.v1.Agent.Latency:output_type -> cairn.agent.v1.LatencyResponse
+	30, // 46: cairn.agent.v1.Agent.LimitCopying:output_type -> cairn.agent.v1.LimitCopyingResponse
+	32, // 47: cairn.agent.v1.Agent.PrepareYield:output_type -> cairn.agent.v1.PrepareYieldResponse
+	34, // 48: cairn.agent.v1.Agent.SetPaused:output_type -> cairn.agent.v1.SetPausedResponse
+	37, // 49: cairn.agent.v1.Agent.Configure:output_type -> cairn.agent.v1.ConfigureResponse
+	39, // 50: cairn.agent.v1.Agent.Verify:output_type -> cairn.agent.v1.VerifyResponse
+	35, // [35:51] is the sub-list for method output_type
+	19, // [19:35] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_api_agentpb_agent_proto_init() }
@@ -2148,7 +2441,7 @@ func file_api_agentpb_agent_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_agentpb_agent_proto_rawDesc), len(file_api_agentpb_agent_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   35,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -35,6 +35,8 @@ const (
 	Agent_LimitCopying_FullMethodName = "/cairn.agent.v1.Agent/LimitCopying"
 	Agent_PrepareYield_FullMethodName = "/cairn.agent.v1.Agent/PrepareYield"
 	Agent_SetPaused_FullMethodName    = "/cairn.agent.v1.Agent/SetPaused"
+	Agent_Configure_FullMethodName    = "/cairn.agent.v1.Agent/Configure"
+	Agent_Verify_FullMethodName       = "/cairn.agent.v1.Agent/Verify"
 )
 
 // AgentClient is the client API for Agent service.
@@ -63,6 +65,9 @@ type AgentClient interface {
 	// PrepareYield and SetPaused are the feature "supervise" (shard.Supervisor).
 	PrepareYield(ctx context.Context, in *PrepareYieldRequest, opts ...grpc.CallOption) (*PrepareYieldResponse, error)
 	SetPaused(ctx context.Context, in *SetPausedRequest, opts ...grpc.CallOption) (*SetPausedResponse, error)
+	// Configure and Verify are the feature "configure" (shard.Configurable).
+	Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error)
+	Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyResponse, error)
 }
 
 type agentClient struct {
@@ -222,6 +227,26 @@ func (c *agentClient) SetPaused(ctx context.Context, in *SetPausedRequest, opts 
 	return out, nil
 }
 
+func (c *agentClient) Configure(ctx context.Context, in *ConfigureRequest, opts ...grpc.CallOption) (*ConfigureResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ConfigureResponse)
+	err := c.cc.Invoke(ctx, Agent_Configure_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *agentClient) Verify(ctx context.Context, in *VerifyRequest, opts ...grpc.CallOption) (*VerifyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(VerifyResponse)
+	err := c.cc.Invoke(ctx, Agent_Verify_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AgentServer is the server API for Agent service.
 // All implementations must embed UnimplementedAgentServer
 // for forward compatibility.
@@ -248,6 +273,9 @@ type AgentServer interface {
 	// PrepareYield and SetPaused are the feature "supervise" (shard.Supervisor).
 	PrepareYield(context.Context, *PrepareYieldRequest) (*PrepareYieldResponse, error)
 	SetPaused(context.Context, *SetPausedRequest) (*SetPausedResponse, error)
+	// Configure and Verify are the feature "configure" (shard.Configurable).
+	Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error)
+	Verify(context.Context, *VerifyRequest) (*VerifyResponse, error)
 	mustEmbedUnimplementedAgentServer()
 }
 
@@ -299,6 +327,12 @@ func (UnimplementedAgentServer) PrepareYield(context.Context, *PrepareYieldReque
 }
 func (UnimplementedAgentServer) SetPaused(context.Context, *SetPausedRequest) (*SetPausedResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetPaused not implemented")
+}
+func (UnimplementedAgentServer) Configure(context.Context, *ConfigureRequest) (*ConfigureResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Configure not implemented")
+}
+func (UnimplementedAgentServer) Verify(context.Context, *VerifyRequest) (*VerifyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Verify not implemented")
 }
 func (UnimplementedAgentServer) mustEmbedUnimplementedAgentServer() {}
 func (UnimplementedAgentServer) testEmbeddedByValue()               {}
@@ -566,6 +600,42 @@ func _Agent_SetPaused_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Agent_Configure_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ConfigureRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Configure(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Configure_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Configure(ctx, req.(*ConfigureRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Agent_Verify_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(VerifyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AgentServer).Verify(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Agent_Verify_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AgentServer).Verify(ctx, req.(*VerifyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Agent_ServiceDesc is the grpc.ServiceDesc for Agent service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -624,6 +694,14 @@ var Agent_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetPaused",
 			Handler:    _Agent_SetPaused_Handler,
+		},
+		{
+			MethodName: "Configure",
+			Handler:    _Agent_Configure_Handler,
+		},
+		{
+			MethodName: "Verify",
+			Handler:    _Agent_Verify_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

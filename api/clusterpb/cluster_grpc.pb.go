@@ -21,34 +21,40 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Cluster_Identity_FullMethodName        = "/cairn.cluster.v1.Cluster/Identity"
-	Cluster_Init_FullMethodName            = "/cairn.cluster.v1.Cluster/Init"
-	Cluster_Join_FullMethodName            = "/cairn.cluster.v1.Cluster/Join"
-	Cluster_Consent_FullMethodName         = "/cairn.cluster.v1.Cluster/Consent"
-	Cluster_Announce_FullMethodName        = "/cairn.cluster.v1.Cluster/Announce"
-	Cluster_Status_FullMethodName          = "/cairn.cluster.v1.Cluster/Status"
-	Cluster_NodeStatus_FullMethodName      = "/cairn.cluster.v1.Cluster/NodeStatus"
-	Cluster_CreateKeyspace_FullMethodName  = "/cairn.cluster.v1.Cluster/CreateKeyspace"
-	Cluster_DropKeyspace_FullMethodName    = "/cairn.cluster.v1.Cluster/DropKeyspace"
-	Cluster_ListKeyspaces_FullMethodName   = "/cairn.cluster.v1.Cluster/ListKeyspaces"
-	Cluster_ListRanges_FullMethodName      = "/cairn.cluster.v1.Cluster/ListRanges"
-	Cluster_SplitRange_FullMethodName      = "/cairn.cluster.v1.Cluster/SplitRange"
-	Cluster_Check_FullMethodName           = "/cairn.cluster.v1.Cluster/Check"
-	Cluster_MergeRange_FullMethodName      = "/cairn.cluster.v1.Cluster/MergeRange"
-	Cluster_ChangeShard_FullMethodName     = "/cairn.cluster.v1.Cluster/ChangeShard"
-	Cluster_ListNodes_FullMethodName       = "/cairn.cluster.v1.Cluster/ListNodes"
-	Cluster_ChangeNode_FullMethodName      = "/cairn.cluster.v1.Cluster/ChangeNode"
-	Cluster_StartOperation_FullMethodName  = "/cairn.cluster.v1.Cluster/StartOperation"
-	Cluster_ListOperations_FullMethodName  = "/cairn.cluster.v1.Cluster/ListOperations"
-	Cluster_ChangeOperation_FullMethodName = "/cairn.cluster.v1.Cluster/ChangeOperation"
-	Cluster_WatchOperation_FullMethodName  = "/cairn.cluster.v1.Cluster/WatchOperation"
-	Cluster_GetPolicy_FullMethodName       = "/cairn.cluster.v1.Cluster/GetPolicy"
-	Cluster_SetPolicy_FullMethodName       = "/cairn.cluster.v1.Cluster/SetPolicy"
-	Cluster_SafeToStop_FullMethodName      = "/cairn.cluster.v1.Cluster/SafeToStop"
-	Cluster_ExplainRange_FullMethodName    = "/cairn.cluster.v1.Cluster/ExplainRange"
-	Cluster_TransferRange_FullMethodName   = "/cairn.cluster.v1.Cluster/TransferRange"
-	Cluster_ListShards_FullMethodName      = "/cairn.cluster.v1.Cluster/ListShards"
-	Cluster_ListEvents_FullMethodName      = "/cairn.cluster.v1.Cluster/ListEvents"
+	Cluster_Identity_FullMethodName          = "/cairn.cluster.v1.Cluster/Identity"
+	Cluster_Init_FullMethodName              = "/cairn.cluster.v1.Cluster/Init"
+	Cluster_Join_FullMethodName              = "/cairn.cluster.v1.Cluster/Join"
+	Cluster_Consent_FullMethodName           = "/cairn.cluster.v1.Cluster/Consent"
+	Cluster_Announce_FullMethodName          = "/cairn.cluster.v1.Cluster/Announce"
+	Cluster_Status_FullMethodName            = "/cairn.cluster.v1.Cluster/Status"
+	Cluster_NodeStatus_FullMethodName        = "/cairn.cluster.v1.Cluster/NodeStatus"
+	Cluster_CreateKeyspace_FullMethodName    = "/cairn.cluster.v1.Cluster/CreateKeyspace"
+	Cluster_DropKeyspace_FullMethodName      = "/cairn.cluster.v1.Cluster/DropKeyspace"
+	Cluster_ListKeyspaces_FullMethodName     = "/cairn.cluster.v1.Cluster/ListKeyspaces"
+	Cluster_ListRanges_FullMethodName        = "/cairn.cluster.v1.Cluster/ListRanges"
+	Cluster_SplitRange_FullMethodName        = "/cairn.cluster.v1.Cluster/SplitRange"
+	Cluster_Check_FullMethodName             = "/cairn.cluster.v1.Cluster/Check"
+	Cluster_MergeRange_FullMethodName        = "/cairn.cluster.v1.Cluster/MergeRange"
+	Cluster_ChangeShard_FullMethodName       = "/cairn.cluster.v1.Cluster/ChangeShard"
+	Cluster_ListNodes_FullMethodName         = "/cairn.cluster.v1.Cluster/ListNodes"
+	Cluster_ChangeNode_FullMethodName        = "/cairn.cluster.v1.Cluster/ChangeNode"
+	Cluster_StartOperation_FullMethodName    = "/cairn.cluster.v1.Cluster/StartOperation"
+	Cluster_ListOperations_FullMethodName    = "/cairn.cluster.v1.Cluster/ListOperations"
+	Cluster_ChangeOperation_FullMethodName   = "/cairn.cluster.v1.Cluster/ChangeOperation"
+	Cluster_WatchOperation_FullMethodName    = "/cairn.cluster.v1.Cluster/WatchOperation"
+	Cluster_GetPolicy_FullMethodName         = "/cairn.cluster.v1.Cluster/GetPolicy"
+	Cluster_SetPolicy_FullMethodName         = "/cairn.cluster.v1.Cluster/SetPolicy"
+	Cluster_SafeToStop_FullMethodName        = "/cairn.cluster.v1.Cluster/SafeToStop"
+	Cluster_ExplainRange_FullMethodName      = "/cairn.cluster.v1.Cluster/ExplainRange"
+	Cluster_TransferRange_FullMethodName     = "/cairn.cluster.v1.Cluster/TransferRange"
+	Cluster_ListShards_FullMethodName        = "/cairn.cluster.v1.Cluster/ListShards"
+	Cluster_ListEvents_FullMethodName        = "/cairn.cluster.v1.Cluster/ListEvents"
+	Cluster_SetConfig_FullMethodName         = "/cairn.cluster.v1.Cluster/SetConfig"
+	Cluster_GetConfig_FullMethodName         = "/cairn.cluster.v1.Cluster/GetConfig"
+	Cluster_ListConfigs_FullMethodName       = "/cairn.cluster.v1.Cluster/ListConfigs"
+	Cluster_WatchConfig_FullMethodName       = "/cairn.cluster.v1.Cluster/WatchConfig"
+	Cluster_GetClusterVersion_FullMethodName = "/cairn.cluster.v1.Cluster/GetClusterVersion"
+	Cluster_FinalizeUpgrade_FullMethodName   = "/cairn.cluster.v1.Cluster/FinalizeUpgrade"
 )
 
 // ClusterClient is the client API for Cluster service.
@@ -89,7 +95,7 @@ type ClusterClient interface {
 	ListNodes(ctx context.Context, in *ListNodesRequest, opts ...grpc.CallOption) (*ListNodesResponse, error)
 	// ChangeNode cordons, uncordons or recommissions a node, or permanently removes a dead one.
 	ChangeNode(ctx context.Context, in *ChangeNodeRequest, opts ...grpc.CallOption) (*ChangeNodeResponse, error)
-	// StartOperation drains or decommissions nodes, or relocates a range. If the operation could not complete, it returns an error with alternatives.
+	// StartOperation drains or decommissions nodes, relocates a range, or starts a rollout. If the operation could not complete, it returns an error with alternatives.
 	StartOperation(ctx context.Context, in *StartOperationRequest, opts ...grpc.CallOption) (*StartOperationResponse, error)
 	ListOperations(ctx context.Context, in *ListOperationsRequest, opts ...grpc.CallOption) (*ListOperationsResponse, error)
 	// ChangeOperation cancels, pauses or resumes an operation.
@@ -108,6 +114,16 @@ type ClusterClient interface {
 	ListShards(ctx context.Context, in *ListShardsRequest, opts ...grpc.CallOption) (*ListShardsResponse, error)
 	// ListEvents returns the events of all nodes that this node can reach.
 	ListEvents(ctx context.Context, in *ListEventsRequest, opts ...grpc.CallOption) (*ListEventsResponse, error)
+	// SetConfig stores a new version of a configuration document. It reaches the nodes only by a rollout.
+	SetConfig(ctx context.Context, in *SetConfigRequest, opts ...grpc.CallOption) (*SetConfigResponse, error)
+	GetConfig(ctx context.Context, in *GetConfigRequest, opts ...grpc.CallOption) (*GetConfigResponse, error)
+	ListConfigs(ctx context.Context, in *ListConfigsRequest, opts ...grpc.CallOption) (*ListConfigsResponse, error)
+	// WatchConfig streams the settings that this node has for a document, and each change of them.
+	WatchConfig(ctx context.Context, in *WatchConfigRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchConfigResponse], error)
+	// GetClusterVersion returns the finalized version: the oldest that may run in the cluster, and the one whose features are switched on.
+	GetClusterVersion(ctx context.Context, in *GetClusterVersionRequest, opts ...grpc.CallOption) (*GetClusterVersionResponse, error)
+	// FinalizeUpgrade raises the cluster version to the one that all nodes run. This cannot be undone.
+	FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error)
 }
 
 type clusterClient struct {
@@ -416,6 +432,75 @@ func (c *clusterClient) ListEvents(ctx context.Context, in *ListEventsRequest, o
 	return out, nil
 }
 
+func (c *clusterClient) SetConfig(ctx context.Context, in *SetConfigRequest, opts ...grpc.CallOption) (*SetConfigResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetConfigResponse)
+	err := c.cc.Invoke(ctx, Cluster_SetConfig_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) GetConfig(ctx context.Context, in *GetConfigRequest, opts ...grpc.CallOption) (*GetConfigResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetConfigResponse)
+	err := c.cc.Invoke(ctx, Cluster_GetConfig_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) ListConfigs(ctx context.Context, in *ListConfigsRequest, opts ...grpc.CallOption) (*ListConfigsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListConfigsResponse)
+	err := c.cc.Invoke(ctx, Cluster_ListConfigs_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) WatchConfig(ctx context.Context, in *WatchConfigRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchConfigResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Cluster_ServiceDesc.Streams[2], Cluster_WatchConfig_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[WatchConfigRequest, WatchConfigResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Cluster_WatchConfigClient = grpc.ServerStreamingClient[WatchConfigResponse]
+
+func (c *clusterClient) GetClusterVersion(ctx context.Context, in *GetClusterVersionRequest, opts ...grpc.CallOption) (*GetClusterVersionResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetClusterVersionResponse)
+	err := c.cc.Invoke(ctx, Cluster_GetClusterVersion_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FinalizeUpgradeResponse)
+	err := c.cc.Invoke(ctx, Cluster_FinalizeUpgrade_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ClusterServer is the server API for Cluster service.
 // All implementations must embed UnimplementedClusterServer
 // for forward compatibility.
@@ -454,7 +539,7 @@ type ClusterServer interface {
 	ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error)
 	// ChangeNode cordons, uncordons or recommissions a node, or permanently removes a dead one.
 	ChangeNode(context.Context, *ChangeNodeRequest) (*ChangeNodeResponse, error)
-	// StartOperation drains or decommissions nodes, or relocates a range. If the operation could not complete, it returns an error with alternatives.
+	// StartOperation drains or decommissions nodes, relocates a range, or starts a rollout. If the operation could not complete, it returns an error with alternatives.
 	StartOperation(context.Context, *StartOperationRequest) (*StartOperationResponse, error)
 	ListOperations(context.Context, *ListOperationsRequest) (*ListOperationsResponse, error)
 	// ChangeOperation cancels, pauses or resumes an operation.
@@ -473,6 +558,16 @@ type ClusterServer interface {
 	ListShards(context.Context, *ListShardsRequest) (*ListShardsResponse, error)
 	// ListEvents returns the events of all nodes that this node can reach.
 	ListEvents(context.Context, *ListEventsRequest) (*ListEventsResponse, error)
+	// SetConfig stores a new version of a configuration document. It reaches the nodes only by a rollout.
+	SetConfig(context.Context, *SetConfigRequest) (*SetConfigResponse, error)
+	GetConfig(context.Context, *GetConfigRequest) (*GetConfigResponse, error)
+	ListConfigs(context.Context, *ListConfigsRequest) (*ListConfigsResponse, error)
+	// WatchConfig streams the settings that this node has for a document, and each change of them.
+	WatchConfig(*WatchConfigRequest, grpc.ServerStreamingServer[WatchConfigResponse]) error
+	// GetClusterVersion returns the finalized version: the oldest that may run in the cluster, and the one whose features are switched on.
+	GetClusterVersion(context.Context, *GetClusterVersionRequest) (*GetClusterVersionResponse, error)
+	// FinalizeUpgrade raises the cluster version to the one that all nodes run. This cannot be undone.
+	FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error)
 	mustEmbedUnimplementedClusterServer()
 }
 
@@ -566,6 +661,24 @@ func (UnimplementedClusterServer) ListShards(context.Context, *ListShardsRequest
 }
 func (UnimplementedClusterServer) ListEvents(context.Context, *ListEventsRequest) (*ListEventsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListEvents not implemented")
+}
+func (UnimplementedClusterServer) SetConfig(context.Context, *SetConfigRequest) (*SetConfigResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetConfig not implemented")
+}
+func (UnimplementedClusterServer) GetConfig(context.Context, *GetConfigRequest) (*GetConfigResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetConfig not implemented")
+}
+func (UnimplementedClusterServer) ListConfigs(context.Context, *ListConfigsRequest) (*ListConfigsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListConfigs not implemented")
+}
+func (UnimplementedClusterServer) WatchConfig(*WatchConfigRequest, grpc.ServerStreamingServer[WatchConfigResponse]) error {
+	return status.Error(codes.Unimplemented, "method WatchConfig not implemented")
+}
+func (UnimplementedClusterServer) GetClusterVersion(context.Context, *GetClusterVersionRequest) (*GetClusterVersionResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetClusterVersion not implemented")
+}
+func (UnimplementedClusterServer) FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FinalizeUpgrade not implemented")
 }
 func (UnimplementedClusterServer) mustEmbedUnimplementedClusterServer() {}
 func (UnimplementedClusterServer) testEmbeddedByValue()                 {}
@@ -1078,6 +1191,107 @@ func _Cluster_ListEvents_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_SetConfig_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetConfigRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).SetConfig(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_SetConfig_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).SetConfig(ctx, req.(*SetConfigRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_GetConfig_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetConfigRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).GetConfig(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_GetConfig_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).GetConfig(ctx, req.(*GetConfigRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_ListConfigs_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListConfigsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).ListConfigs(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_ListConfigs_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).ListConfigs(ctx, req.(*ListConfigsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_WatchConfig_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(WatchConfigRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(ClusterServer).WatchConfig(m, &grpc.GenericServerStream[WatchConfigRequest, WatchConfigResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Cluster_WatchConfigServer = grpc.ServerStreamingServer[WatchConfigResponse]
+
+func _Cluster_GetClusterVersion_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetClusterVersionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).GetClusterVersion(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_GetClusterVersion_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).GetClusterVersion(ctx, req.(*GetClusterVersionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_FinalizeUpgrade_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FinalizeUpgradeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).FinalizeUpgrade(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_FinalizeUpgrade_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).FinalizeUpgrade(ctx, req.(*FinalizeUpgradeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Cluster_ServiceDesc is the grpc.ServiceDesc for Cluster service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1189,6 +1403,26 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "ListEvents",
 			Handler:    _Cluster_ListEvents_Handler,
 		},
+		{
+			MethodName: "SetConfig",
+			Handler:    _Cluster_SetConfig_Handler,
+		},
+		{
+			MethodName: "GetConfig",
+			Handler:    _Cluster_GetConfig_Handler,
+		},
+		{
+			MethodName: "ListConfigs",
+			Handler:    _Cluster_ListConfigs_Handler,
+		},
+		{
+			MethodName: "GetClusterVersion",
+			Handler:    _Cluster_GetClusterVersion_Handler,
+		},
+		{
+			MethodName: "FinalizeUpgrade",
+			Handler:    _Cluster_FinalizeUpgrade_Handler,
+		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
@@ -1199,6 +1433,11 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "WatchOperation",
 			Handler:       _Cluster_WatchOperation_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "WatchConfig",
+			Handler:       _Cluster_WatchConfig_Handler,
 			ServerStreams: true,
 		},
 	},

@@ -35,20 +35,22 @@ const (
 	Kind_KIND_COPY_DELETED   Kind = 6
 	Kind_KIND_AGENT_DETACHED Kind = 7
 	Kind_KIND_AGENT_ATTACHED Kind = 8
+	Kind_KIND_ROLLOUT        Kind = 20 // a rollout took a step, or the node applied or refused a target
 )
 
 // Enum value maps for Kind.
 var (
 	Kind_name = map[int32]string{
-		0: "KIND_UNSPECIFIED",
-		1: "KIND_LEADER_CHANGED",
-		2: "KIND_POSSIBLE_LOSS",
-		3: "KIND_REFUSED",
-		4: "KIND_COPY_LOST",
-		5: "KIND_COPY_UNKNOWN",
-		6: "KIND_COPY_DELETED",
-		7: "KIND_AGENT_DETACHED",
-		8: "KIND_AGENT_ATTACHED",
+		0:  "KIND_UNSPECIFIED",
+		1:  "KIND_LEADER_CHANGED",
+		2:  "KIND_POSSIBLE_LOSS",
+		3:  "KIND_REFUSED",
+		4:  "KIND_COPY_LOST",
+		5:  "KIND_COPY_UNKNOWN",
+		6:  "KIND_COPY_DELETED",
+		7:  "KIND_AGENT_DETACHED",
+		8:  "KIND_AGENT_ATTACHED",
+		20: "KIND_ROLLOUT",
 	}
 	Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":    0,
@@ -60,6 +62,7 @@ var (
 		"KIND_COPY_DELETED":   6,
 		"KIND_AGENT_DETACHED": 7,
 		"KIND_AGENT_ATTACHED": 8,
+		"KIND_ROLLOUT":        20,
 	}
 )
 
@@ -300,7 +303,7 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12*\n" +
 	"\x05kinds\x18\x04 \x03(\x0e2\x14.cairn.event.v1.KindR\x05kinds\x12*\n" +
 	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicrosB\b\n" +
-	"\x06_shard*\xd3\x01\n" +
+	"\x06_shard*\xe5\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13KIND_LEADER_CHANGED\x10\x01\x12\x16\n" +
@@ -310,7 +313,8 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\x11KIND_COPY_UNKNOWN\x10\x05\x12\x15\n" +
 	"\x11KIND_COPY_DELETED\x10\x06\x12\x17\n" +
 	"\x13KIND_AGENT_DETACHED\x10\a\x12\x17\n" +
-	"\x13KIND_AGENT_ATTACHED\x10\bB&Z$github.com/cairndb/cairn/api/eventpbb\x06proto3"
+	"\x13KIND_AGENT_ATTACHED\x10\b\x12\x10\n" +
+	"\fKIND_ROLLOUT\x10\x14B&Z$github.com/cairndb/cairn/api/eventpbb\x06proto3"
 
 var (
 	file_api_eventpb_event_proto_rawDescOnce sync.Once

@@ -204,6 +204,7 @@ const (
 	OperationKind_OPERATION_KIND_DECOMMISSION OperationKind = 2 // move all replicas away from nodes, then remove the nodes from the cluster
 	OperationKind_OPERATION_KIND_RELOCATE     OperationKind = 3 // move the voters of a range to the given nodes
 	OperationKind_OPERATION_KIND_HOLD         OperationKind = 4 // keep nodes safe to stop for a while (SafeToStop)
+	OperationKind_OPERATION_KIND_ROLLOUT      OperationKind = 5 // change the settings or the binary of nodes, or restart them, in stages
 )
 
 // Enum value maps for OperationKind.
@@ -214,6 +215,7 @@ var (
 		2: "OPERATION_KIND_DECOMMISSION",
 		3: "OPERATION_KIND_RELOCATE",
 		4: "OPERATION_KIND_HOLD",
+		5: "OPERATION_KIND_ROLLOUT",
 	}
 	OperationKind_value = map[string]int32{
 		"OPERATION_KIND_UNSPECIFIED":  0,
@@ -221,6 +223,7 @@ var (
 		"OPERATION_KIND_DECOMMISSION": 2,
 		"OPERATION_KIND_RELOCATE":     3,
 		"OPERATION_KIND_HOLD":         4,
+		"OPERATION_KIND_ROLLOUT":      5,
 	}
 )
 
@@ -1470,6 +1473,8 @@ type NodeLoad struct {
 	SnapshotsReceiving     uint32                 `protobuf:"varint,13,opt,name=snapshots_receiving,json=snapshotsReceiving,proto3" json:"snapshots_receiving,omitempty"`
 	SnapshotBytesPerSecond uint64                 `protobuf:"varint,14,opt,name=snapshot_bytes_per_second,json=snapshotBytesPerSecond,proto3" json:"snapshot_bytes_per_second,omitempty"` // sent and received
 	CopyingPaused          string                 `protobuf:"bytes,15,opt,name=copying_paused,json=copyingPaused,proto3" json:"copying_paused,omitempty"`                                 // reason why the node has paused the copying of shards; empty: it has not
+	DatabaseMicros         int64                  `protobuf:"varint,16,opt,name=database_micros,json=databaseMicros,proto3" json:"database_micros,omitempty"`                             // high percentile of the duration of the database's requests in the last second; 0: none
+	HasDatabase            bool                   `protobuf:"varint,17,opt,name=has_database,json=hasDatabase,proto3" json:"has_database,omitempty"`                                      // the node holds shards, so their latency matters, not that of Cairn
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -1609,6 +1614,20 @@ func (x *NodeLoad) GetCopyingPaused() string {
 	return ""
 }
 
+func (x *NodeLoad) GetDatabaseMicros() int64 {
+	if x != nil {
+		return x.DatabaseMicros
+	}
+	return 0
+}
+
+func (x *NodeLoad) GetHasDatabase() bool {
+	if x != nil {
+		return x.HasDatabase
+	}
+	return false
+}
+
 // HeartbeatRequest is sent by every node to the leader of `sys`, about once a second.
 type HeartbeatRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1620,6 +1639,7 @@ type HeartbeatRequest struct {
 	Version       string                 `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`
 	Load          *NodeLoad              `protobuf:"bytes,7,opt,name=load,proto3" json:"load,omitempty"`
 	Heard         []*PeerReport          `protobuf:"bytes,8,rep,name=heard,proto3" json:"heard,omitempty"` // one for each node that shares a range with the sender
+	Report        *NodeReport            `protobuf:"bytes,9,opt,name=report,proto3" json:"report,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1710,6 +1730,13 @@ func (x *HeartbeatRequest) GetHeard() []*PeerReport {
 	return nil
 }
 
+func (x *HeartbeatRequest) GetReport() *NodeReport {
+	if x != nil {
+		return x.Report
+	}
+	return nil
+}
+
 // PeerReport is a node's view of one of its peers.
 type PeerReport struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -1784,7 +1811,8 @@ type HeartbeatResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Own           *NodeRecord            `protobuf:"bytes,1,opt,name=own,proto3" json:"own,omitempty"` // record of the requesting node
 	Nodes         []*NodeHealth          `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
-	Alarms        [][]byte               `protobuf:"bytes,3,rep,name=alarms,proto3" json:"alarms,omitempty"` // all active alarms, as etcdserverpb.AlarmMember
+	Alarms        [][]byte               `protobuf:"bytes,3,rep,name=alarms,proto3" json:"alarms,omitempty"`   // all active alarms, as etcdserverpb.AlarmMember
+	Targets       *Targets               `protobuf:"bytes,4,opt,name=targets,proto3" json:"targets,omitempty"` // unset until the leader has read `sys`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1836,6 +1864,13 @@ func (x *HeartbeatResponse) GetNodes() []*NodeHealth {
 func (x *HeartbeatResponse) GetAlarms() [][]byte {
 	if x != nil {
 		return x.Alarms
+	}
+	return nil
+}
+
+func (x *HeartbeatResponse) GetTargets() *Targets {
+	if x != nil {
+		return x.Targets
 	}
 	return nil
 }
@@ -2092,6 +2127,7 @@ type ClusterPolicy struct {
 	PauseLatencyPermille   uint32                 `protobuf:"varint,8,opt,name=pause_latency_permille,json=pauseLatencyPermille,proto3" json:"pause_latency_permille,omitempty"`         // moves pause while a node's write latency exceeds this multiple of the normal one
 	ImbalancePermille      uint32                 `protobuf:"varint,9,opt,name=imbalance_permille,json=imbalancePermille,proto3" json:"imbalance_permille,omitempty"`                    // deviation of a node's load from the mean above which replicas are rebalanced
 	NoBalance              bool                   `protobuf:"varint,10,opt,name=no_balance,json=noBalance,proto3" json:"no_balance,omitempty"`                                           // do not rebalance replicas
+	FinalizeAfterMillis    uint64                 `protobuf:"varint,11,opt,name=finalize_after_millis,json=finalizeAfterMillis,proto3" json:"finalize_after_millis,omitempty"`           // time after which a version that all nodes run is finalized; 0: only by an operator
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
@@ -2196,6 +2232,13 @@ func (x *ClusterPolicy) GetNoBalance() bool {
 	return false
 }
 
+func (x *ClusterPolicy) GetFinalizeAfterMillis() uint64 {
+	if x != nil {
+		return x.FinalizeAfterMillis
+	}
+	return 0
+}
+
 // PolicyRecord is stored in `sys` under policy/<keyspace id>. Keyspace 0 stands for the cluster: its record also has the defaults for all keyspaces.
 type PolicyRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2286,7 +2329,7 @@ type Operation struct {
 	Leader            uint64                 `protobuf:"varint,8,opt,name=leader,proto3" json:"leader,omitempty"`                  // RELOCATE: node that leads the range afterwards; 0: any
 	CreatedUnixMicros int64                  `protobuf:"varint,9,opt,name=created_unix_micros,json=createdUnixMicros,proto3" json:"created_unix_micros,omitempty"`
 	ChangedUnixMicros int64                  `protobuf:"varint,10,opt,name=changed_unix_micros,json=changedUnixMicros,proto3" json:"changed_unix_micros,omitempty"`
-	UntilUnixMicros   int64                  `protobuf:"varint,11,opt,name=until_unix_micros,json=untilUnixMicros,proto3" json:"until_unix_micros,omitempty"` // HOLD: expiration
+	UntilUnixMicros   int64                  `protobuf:"varint,11,opt,name=until_unix_micros,json=untilUnixMicros,proto3" json:"until_unix_micros,omitempty"` // HOLD: its duration, added to created_unix_micros
 	Waiting           string                 `protobuf:"bytes,12,opt,name=waiting,proto3" json:"waiting,omitempty"`                                           // what the operation waits for; empty: it makes progress
 	Outcome           string                 `protobuf:"bytes,13,opt,name=outcome,proto3" json:"outcome,omitempty"`                                           // set when the operation has ended
 	Total             uint64                 `protobuf:"varint,14,opt,name=total,proto3" json:"total,omitempty"`                                              // replicas or leaders to move
@@ -2297,6 +2340,7 @@ type Operation struct {
 	// Nodes that were already cordoned or draining before the operation. Cancelling the operation does not change that.
 	WereCordoned  []uint64 `protobuf:"varint,19,rep,packed,name=were_cordoned,json=wereCordoned,proto3" json:"were_cordoned,omitempty"`
 	WereDraining  []uint64 `protobuf:"varint,20,rep,packed,name=were_draining,json=wereDraining,proto3" json:"were_draining,omitempty"`
+	Rollout       *Rollout `protobuf:"bytes,21,opt,name=rollout,proto3" json:"rollout,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2467,6 +2511,13 @@ func (x *Operation) GetWereCordoned() []uint64 {
 func (x *Operation) GetWereDraining() []uint64 {
 	if x != nil {
 		return x.WereDraining
+	}
+	return nil
+}
+
+func (x *Operation) GetRollout() *Rollout {
+	if x != nil {
+		return x.Rollout
 	}
 	return nil
 }
@@ -2820,6 +2871,7 @@ type StoreIdentity struct {
 	Format                   uint32                 `protobuf:"varint,4,opt,name=format,proto3" json:"format,omitempty"`                                                                         // version of the storage format; a binary refuses formats that are newer than its own
 	ClusterCreatedUnixMicros int64                  `protobuf:"varint,5,opt,name=cluster_created_unix_micros,json=clusterCreatedUnixMicros,proto3" json:"cluster_created_unix_micros,omitempty"` // origin of the revisions of sharded keyspaces
 	Epoch                    uint64                 `protobuf:"varint,6,opt,name=epoch,proto3" json:"epoch,omitempty"`                                                                           // epoch of the node's record; durable before the node serves clients under it
+	ClusterVersion           string                 `protobuf:"bytes,15,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`                                   // highest finalized version that the node has learned of; older binaries refuse the store
 	unknownFields            protoimpl.UnknownFields
 	sizeCache                protoimpl.SizeCache
 }
@@ -2894,6 +2946,13 @@ func (x *StoreIdentity) GetEpoch() uint64 {
 		return x.Epoch
 	}
 	return 0
+}
+
+func (x *StoreIdentity) GetClusterVersion() string {
+	if x != nil {
+		return x.ClusterVersion
+	}
+	return ""
 }
 
 // AddressBook is a node's cache of other nodes, which it keeps across restarts (engine key 0x01).
@@ -3014,7 +3073,7 @@ var File_api_metapb_meta_proto protoreflect.FileDescriptor
 
 const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
-	"\x15api/metapb/meta.proto\x12\rcairn.meta.v1\"q\n" +
+	"\x15api/metapb/meta.proto\x12\rcairn.meta.v1\x1a\x18api/metapb/rollout.proto\"q\n" +
 	"\aReplica\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x17\n" +
@@ -3111,7 +3170,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\rdeclared_lost\x18\x03 \x01(\bR\fdeclaredLost\"1\n" +
 	"\aLineage\x12\x14\n" +
 	"\x05count\x18\x01 \x01(\x04R\x05count\x12\x10\n" +
-	"\x03ids\x18\x02 \x03(\x06R\x03ids\"\xb2\x04\n" +
+	"\x03ids\x18\x02 \x03(\x06R\x03ids\"\xfe\x04\n" +
 	"\bNodeLoad\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\x04R\breplicas\x12\x18\n" +
 	"\aleaders\x18\x02 \x01(\x04R\aleaders\x12\x14\n" +
@@ -3132,7 +3191,9 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x11snapshots_sending\x18\f \x01(\rR\x10snapshotsSending\x12/\n" +
 	"\x13snapshots_receiving\x18\r \x01(\rR\x12snapshotsReceiving\x129\n" +
 	"\x19snapshot_bytes_per_second\x18\x0e \x01(\x04R\x16snapshotBytesPerSecond\x12%\n" +
-	"\x0ecopying_paused\x18\x0f \x01(\tR\rcopyingPaused\"\x87\x02\n" +
+	"\x0ecopying_paused\x18\x0f \x01(\tR\rcopyingPaused\x12'\n" +
+	"\x0fdatabase_micros\x18\x10 \x01(\x03R\x0edatabaseMicros\x12!\n" +
+	"\fhas_database\x18\x11 \x01(\bR\vhasDatabase\"\xba\x02\n" +
 	"\x10HeartbeatRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x14\n" +
@@ -3141,17 +3202,19 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x18\n" +
 	"\aversion\x18\x06 \x01(\tR\aversion\x12+\n" +
 	"\x04load\x18\a \x01(\v2\x17.cairn.meta.v1.NodeLoadR\x04load\x12/\n" +
-	"\x05heard\x18\b \x03(\v2\x19.cairn.meta.v1.PeerReportR\x05heard\"\x8b\x01\n" +
+	"\x05heard\x18\b \x03(\v2\x19.cairn.meta.v1.PeerReportR\x05heard\x121\n" +
+	"\x06report\x18\t \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\"\x8b\x01\n" +
 	"\n" +
 	"PeerReport\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1a\n" +
 	"\bsupports\x18\x02 \x01(\bR\bsupports\x12\x1c\n" +
 	"\tsupported\x18\x03 \x01(\bR\tsupported\x12*\n" +
-	"\x11round_trip_micros\x18\x04 \x01(\x03R\x0froundTripMicros\"\x89\x01\n" +
+	"\x11round_trip_micros\x18\x04 \x01(\x03R\x0froundTripMicros\"\xbb\x01\n" +
 	"\x11HeartbeatResponse\x12+\n" +
 	"\x03own\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x03own\x12/\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x19.cairn.meta.v1.NodeHealthR\x05nodes\x12\x16\n" +
-	"\x06alarms\x18\x03 \x03(\fR\x06alarms\"\xb5\x02\n" +
+	"\x06alarms\x18\x03 \x03(\fR\x06alarms\x120\n" +
+	"\atargets\x18\x04 \x01(\v2\x16.cairn.meta.v1.TargetsR\atargets\"\xb5\x02\n" +
 	"\n" +
 	"NodeHealth\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12!\n" +
@@ -3174,7 +3237,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x0fPlacementPolicy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x12;\n" +
 	"\vconstraints\x18\x02 \x03(\v2\x19.cairn.meta.v1.ConstraintR\vconstraints\x123\n" +
-	"\aleaders\x18\x03 \x03(\v2\x19.cairn.meta.v1.ConstraintR\aleaders\"\xc6\x03\n" +
+	"\aleaders\x18\x03 \x03(\v2\x19.cairn.meta.v1.ConstraintR\aleaders\"\xfa\x03\n" +
 	"\rClusterPolicy\x12.\n" +
 	"\x13failed_after_millis\x18\x01 \x01(\x04R\x11failedAfterMillis\x125\n" +
 	"\x17failed_after_own_millis\x18\x02 \x01(\x04R\x14failedAfterOwnMillis\x122\n" +
@@ -3188,7 +3251,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x12imbalance_permille\x18\t \x01(\rR\x11imbalancePermille\x12\x1d\n" +
 	"\n" +
 	"no_balance\x18\n" +
-	" \x01(\bR\tnoBalance\"\xe6\x01\n" +
+	" \x01(\bR\tnoBalance\x122\n" +
+	"\x15finalize_after_millis\x18\v \x01(\x04R\x13finalizeAfterMillis\"\xe6\x01\n" +
 	"\fPolicyRecord\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x1e\n" +
@@ -3198,7 +3262,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\tplacement\x18\x03 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\x126\n" +
 	"\acluster\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ClusterPolicyR\acluster\x12\x1f\n" +
 	"\vshard_group\x18\x05 \x01(\tR\n" +
-	"shardGroup\"\xa5\x05\n" +
+	"shardGroup\"\xd7\x05\n" +
 	"\tOperation\x12\x13\n" +
 	"\x05op_id\x18\x01 \x01(\x04R\x04opId\x12\x1e\n" +
 	"\n" +
@@ -3224,7 +3288,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"bytes_left\x18\x11 \x01(\x04R\tbytesLeft\x12'\n" +
 	"\x0festimate_micros\x18\x12 \x01(\x03R\x0eestimateMicros\x12#\n" +
 	"\rwere_cordoned\x18\x13 \x03(\x04R\fwereCordoned\x12#\n" +
-	"\rwere_draining\x18\x14 \x03(\x04R\fwereDraining\"\xfa\x01\n" +
+	"\rwere_draining\x18\x14 \x03(\x04R\fwereDraining\x120\n" +
+	"\arollout\x18\x15 \x01(\v2\x16.cairn.meta.v1.RolloutR\arollout\"\xfa\x01\n" +
 	"\vExplanation\x124\n" +
 	"\x05range\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05range\x12\x1a\n" +
 	"\bdecision\x18\x02 \x01(\tR\bdecision\x12\x16\n" +
@@ -3257,7 +3322,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x12\x14\n" +
 	"\x05nodes\x18\x03 \x03(\x04R\x05nodes\x128\n" +
-	"\belection\x18\x04 \x01(\x0e2\x1c.cairn.meta.v1.ShardElectionR\belection\"\xd3\x01\n" +
+	"\belection\x18\x04 \x01(\x0e2\x1c.cairn.meta.v1.ShardElectionR\belection\"\xfc\x01\n" +
 	"\rStoreIdentity\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x12\x17\n" +
@@ -3266,7 +3331,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"store_uuid\x18\x03 \x01(\fR\tstoreUuid\x12\x16\n" +
 	"\x06format\x18\x04 \x01(\rR\x06format\x12=\n" +
 	"\x1bcluster_created_unix_micros\x18\x05 \x01(\x03R\x18clusterCreatedUnixMicros\x12\x14\n" +
-	"\x05epoch\x18\x06 \x01(\x04R\x05epoch\"p\n" +
+	"\x05epoch\x18\x06 \x01(\x04R\x05epoch\x12'\n" +
+	"\x0fcluster_version\x18\x0f \x01(\tR\x0eclusterVersion\"p\n" +
 	"\vAddressBook\x12/\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x19.cairn.meta.v1.NodeRecordR\x05nodes\x120\n" +
 	"\x05heard\x18\x02 \x03(\v2\x1a.cairn.meta.v1.NodeAddressR\x05heard\"b\n" +
@@ -3293,13 +3359,14 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x1bCONSTRAINT_KIND_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSTRAINT_KIND_REQUIRED\x10\x01\x12\x1d\n" +
 	"\x19CONSTRAINT_KIND_FORBIDDEN\x10\x02\x12\x1d\n" +
-	"\x19CONSTRAINT_KIND_PREFERRED\x10\x03*\xa0\x01\n" +
+	"\x19CONSTRAINT_KIND_PREFERRED\x10\x03*\xbc\x01\n" +
 	"\rOperationKind\x12\x1e\n" +
 	"\x1aOPERATION_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14OPERATION_KIND_DRAIN\x10\x01\x12\x1f\n" +
 	"\x1bOPERATION_KIND_DECOMMISSION\x10\x02\x12\x1b\n" +
 	"\x17OPERATION_KIND_RELOCATE\x10\x03\x12\x17\n" +
-	"\x13OPERATION_KIND_HOLD\x10\x04*\xbf\x01\n" +
+	"\x13OPERATION_KIND_HOLD\x10\x04\x12\x1a\n" +
+	"\x16OPERATION_KIND_ROLLOUT\x10\x05*\xbf\x01\n" +
 	"\x0eOperationState\x12\x1f\n" +
 	"\x1bOPERATION_STATE_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17OPERATION_STATE_RUNNING\x10\x01\x12\x1a\n" +
@@ -3373,6 +3440,9 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*StoreIdentity)(nil),     // 34: cairn.meta.v1.StoreIdentity
 	(*AddressBook)(nil),       // 35: cairn.meta.v1.AddressBook
 	(*NodeAddress)(nil),       // 36: cairn.meta.v1.NodeAddress
+	(*NodeReport)(nil),        // 37: cairn.meta.v1.NodeReport
+	(*Targets)(nil),           // 38: cairn.meta.v1.Targets
+	(*Rollout)(nil),           // 39: cairn.meta.v1.Rollout
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -3390,31 +3460,34 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	17, // 12: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
 	20, // 13: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
 	22, // 14: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	16, // 15: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	24, // 16: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	20, // 17: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	22, // 18: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	2,  // 19: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	25, // 20: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	25, // 21: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	26, // 22: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	27, // 23: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	3,  // 24: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	4,  // 25: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	9,  // 26: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	31, // 27: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	5,  // 28: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	9,  // 29: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	33, // 30: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	7,  // 31: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	6,  // 32: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	16, // 33: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	36, // 34: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	37, // 15: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	16, // 16: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	24, // 17: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	38, // 18: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	20, // 19: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	22, // 20: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	2,  // 21: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	25, // 22: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	25, // 23: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	26, // 24: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	27, // 25: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	3,  // 26: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	4,  // 27: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	39, // 28: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	9,  // 29: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	31, // 30: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	5,  // 31: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	9,  // 32: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	33, // 33: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	7,  // 34: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	6,  // 35: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	16, // 36: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	36, // 37: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	38, // [38:38] is the sub-list for method output_type
+	38, // [38:38] is the sub-list for method input_type
+	38, // [38:38] is the sub-list for extension type_name
+	38, // [38:38] is the sub-list for extension extendee
+	0,  // [0:38] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -3422,6 +3495,7 @@ func file_api_metapb_meta_proto_init() {
 	if File_api_metapb_meta_proto != nil {
 		return
 	}
+	file_api_metapb_rollout_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -1,0 +1,65 @@
+package base
+
+import (
+	"cmp"
+	"fmt"
+	"regexp"
+	"strconv"
+)
+
+// Release is the version of this source tree.
+const Release = "0.2.0"
+
+// Version is the part of a release that decides about compatibility: formats, messages and features change only with it.
+type Version struct{ Major, Minor uint32 }
+
+// Version gates. Code that writes something that older binaries would misread first checks that the cluster version has reached its gate
+// (docs/rfc/0012-rollouts.md).
+var (
+	// VersionFirst is the version of a cluster that has never been finalized.
+	VersionFirst = Version{0, 1}
+	// VersionRollouts allows documents and rollouts. An older leader of `sys` would end a rollout as an unknown operation.
+	VersionRollouts = Version{0, 2}
+)
+
+var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)
+
+// ParseRelease returns the version of a release, which has the form MAJOR.MINOR.PATCH with an optional pre-release or build suffix.
+func ParseRelease(s string) (Version, error) {
+	m := releaseFormat.FindStringSubmatch(s)
+	if m == nil {
+		return Version{}, fmt.Errorf("invalid version %q: must have the form MAJOR.MINOR.PATCH", s)
+	}
+	major, _ := strconv.Atoi(m[1]) // nine digits fit
+	minor, _ := strconv.Atoi(m[2])
+	return Version{uint32(major), uint32(minor)}, nil
+}
+
+// ClusterVersion decodes a stored cluster version. Without one, it returns VersionFirst.
+func ClusterVersion(stored string) Version {
+	if v, err := ParseRelease(stored + ".0"); err == nil {
+		return v
+	}
+	return VersionFirst
+}
+
+func (v Version) String() string { return fmt.Sprintf("%d.%d", v.Major, v.Minor) }
+
+// Less reports whether v is older than w.
+func (v Version) Less(w Version) bool {
+	return cmp.Or(cmp.Compare(v.Major, w.Major), cmp.Compare(v.Minor, w.Minor)) < 0
+}
+
+// Admit returns an error unless a release may run in a cluster of version v: it must have that version or the next one.
+func (v Version) Admit(release string) error {
+	w, err := ParseRelease(release)
+	switch next := (Version{v.Major, v.Minor + 1}); {
+	case err != nil:
+		return err
+	case w.Less(v):
+		return fmt.Errorf("version %s is older than the cluster, which was finalized at %s: use a release of %[2]s", release, v)
+	case next.Less(w):
+		return fmt.Errorf("version %s is too new for a cluster of version %s: upgrade to %s first, and finalize that", release, v, next)
+	}
+	return nil
+}
