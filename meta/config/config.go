@@ -1,0 +1,242 @@
+// Package config parses configuration documents, and computes the settings of each node.
+//
+// A document is a YAML or JSON object of settings. Its key "overlays" holds the settings that differ for a shard group, a locality or a node:
+//
+//	cache_size: 4GB
+//	password: ${secret:replication}
+//	overlays:
+//	  group=orders: {cache_size: 8GB}
+//	  zone=a:       {cache_size: 6GB}
+//	  node=db1:     {log_level: debug}
+//
+// Overlays apply in that order, with localities from the outermost tier inwards. Each replaces whole top-level keys; null removes one.
+package config
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+
+	"go.yaml.in/yaml/v3"
+
+	"github.com/cairndb/cairn/api/metapb"
+)
+
+// Settings are the top-level keys of a document with their values, as encoding/json decodes them, with numbers as json.Number.
+type Settings map[string]any
+
+// Document is a parsed version of a document. It is immutable. The zero value has no settings.
+type Document struct {
+	base     Settings
+	overlays map[string]Settings // by KEY=VALUE
+	// Features lists the database's features that a completed rollout of this version switches on, sorted.
+	Features []string
+}
+
+var namePattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9_.-]{0,62}$`)
+
+// CheckName returns an error unless name is valid for a document, a secret, a feature or a check.
+func CheckName(name string) error {
+	if !namePattern.MatchString(name) {
+		return fmt.Errorf("invalid name %q: want up to 63 letters, digits, dots, hyphens and underscores, starting with a letter or digit", name)
+	}
+	return nil
+}
+
+// Parse parses a document of at most MaxBytes.
+func Parse(text string) (*Document, error) {
+	v, err := decode(text)
+	if err != nil {
+		return nil, err
+	}
+	base, ok := v.(map[string]any)
+	if !ok && v != nil {
+		return nil, errors.New("want a mapping of settings, such as cache_size: 4GB")
+	}
+	d := &Document{base: base, overlays: map[string]Settings{}}
+	overlays, ok := base["overlays"].(map[string]any)
+	if !ok && base["overlays"] != nil {
+		return nil, errors.New("overlays: want a mapping, such as zone=a: {cache_size: 6GB}")
+	}
+	for _, selector := range slices.Sorted(maps.Keys(overlays)) {
+		settings, ok := overlays[selector].(map[string]any)
+		if key, value, _ := strings.Cut(selector, "="); key == "" || value == "" || !ok {
+			return nil, fmt.Errorf("overlays: %q: want group=NAME, TIER=VALUE or node=NAME, with a mapping of settings", selector)
+		}
+		if settings["overlays"] != nil || settings["features"] != nil {
+			return nil, fmt.Errorf("overlays: %q: overlays and features are allowed only at the top level", selector)
+		}
+		d.overlays[selector] = settings
+	}
+	if d.Features, err = features(base["features"]); err != nil {
+		return nil, fmt.Errorf("features: %w", err)
+	}
+	delete(base, "overlays")
+	delete(base, "features")
+	return d, nil
+}
+
+func features(v any) (names []string, err error) {
+	list, ok := v.([]any)
+	if !ok && v != nil {
+		return nil, errors.New("want a list of names")
+	}
+	for _, item := range list {
+		name := fmt.Sprint(item)
+		if err := CheckName(name); err != nil {
+			return nil, err
+		}
+		names = append(names, name)
+	}
+	slices.Sort(names)
+	return slices.Compact(names), nil
+}
+
+// decode converts YAML, which includes JSON, to the values of JSON.
+func decode(text string) (v any, err error) {
+	if len(text) > MaxBytes {
+		return nil, fmt.Errorf("%d bytes exceed the limit of %d KiB", len(text), MaxBytes>>10)
+	}
+	in := yaml.NewDecoder(strings.NewReader(text))
+	if err := in.Decode(&v); err != nil && !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	if err := in.Decode(new(any)); !errors.Is(err, io.EOF) {
+		return nil, errors.New("want one YAML document, without a second ---")
+	}
+	if size(v, MaxBytes*maxExpansion) < 0 {
+		return nil, errors.New("its aliases expand to too much text")
+	}
+	raw, err := json.Marshal(v)
+	if err != nil {
+		return nil, fmt.Errorf("keys must be strings, and numbers finite: %w", err)
+	}
+	out := json.NewDecoder(bytes.NewReader(raw))
+	out.UseNumber()
+	v = nil
+	return v, out.Decode(&v)
+}
+
+// size subtracts the size of a decoded value from a budget, and stops when that is negative.
+func size(v any, budget int) int {
+	switch v := v.(type) {
+	case string:
+		budget -= len(v)
+	case []any:
+		for i := 0; i < len(v) && budget >= 0; i++ {
+			budget = size(v[i], budget)
+		}
+	case map[string]any:
+		for key, item := range v {
+			if budget >= 0 {
+				budget = size(item, budget-len(key))
+			}
+		}
+	}
+	return budget - 1
+}
+
+// Resolve returns the settings for the database of a shard group on a node. The group may be empty and the node nil. Nested values must not be modified.
+func (d *Document) Resolve(node *metapb.NodeRecord, group string) Settings {
+	out := Settings{}
+	maps.Copy(out, d.base)
+	for _, selector := range selectors(node, group) {
+		maps.Copy(out, d.overlays[selector])
+	}
+	maps.DeleteFunc(out, func(_ string, v any) bool { return v == nil })
+	return out
+}
+
+func selectors(node *metapb.NodeRecord, group string) []string {
+	out := []string{"group=" + group}
+	for _, tier := range node.GetLocality() {
+		out = append(out, tier.Key+"="+tier.Value)
+	}
+	return append(out, "node="+node.GetName())
+}
+
+// groups returns the shard groups of a node, and the empty one for receivers without a group.
+func groups(node *metapb.NodeRecord) []string {
+	out := []string{""}
+	for _, a := range node.GetAgents() {
+		out = append(out, a.Group)
+	}
+	return out
+}
+
+// Unused returns the overlays that match none of the nodes.
+func (d *Document) Unused(nodes []*metapb.NodeRecord) []string {
+	unused := maps.Clone(d.overlays)
+	for _, n := range nodes {
+		for _, group := range groups(n) {
+			for _, selector := range selectors(n, group) {
+				delete(unused, selector)
+			}
+		}
+	}
+	return slices.Sorted(maps.Keys(unused))
+}
+
+// SameFor reports whether both documents give a node the same settings.
+func (d *Document) SameFor(other *Document, node *metapb.NodeRecord) bool {
+	return !slices.ContainsFunc(groups(node), func(g string) bool { return !bytes.Equal(d.Resolve(node, g).JSON(), other.Resolve(node, g).JSON()) })
+}
+
+// JSON encodes the settings, with sorted keys.
+func (s Settings) JSON() []byte { return encode(map[string]any(s)) }
+
+func encode(v any) []byte {
+	var b bytes.Buffer
+	enc := json.NewEncoder(&b)
+	enc.SetEscapeHTML(false)
+	_ = enc.Encode(v) // the values came from JSON
+	return bytes.TrimSuffix(b.Bytes(), []byte("\n"))
+}
+
+// Change is a setting that differs between two documents. Old or New is empty if the setting is missing there.
+type Change struct {
+	Path string `json:"path"`
+	Old  string `json:"old"`
+	New  string `json:"new"`
+}
+
+// Diff returns the changes from one document to another, sorted by path.
+func Diff(from, to *Document) (changes []Change) {
+	before, after := from.flatten(), to.flatten()
+	all := maps.Clone(before)
+	maps.Copy(all, after)
+	for _, path := range slices.Sorted(maps.Keys(all)) {
+		if before[path] != after[path] {
+			changes = append(changes, Change{path, before[path], after[path]})
+		}
+	}
+	return changes
+}
+
+func (d *Document) flatten() map[string]string {
+	out := map[string]string{}
+	var walk func(prefix string, settings map[string]any)
+	walk = func(prefix string, settings map[string]any) {
+		for key, v := range settings {
+			if nested, ok := v.(map[string]any); ok && len(nested) > 0 {
+				walk(prefix+key+".", nested)
+			} else {
+				out[prefix+key] = string(encode(v))
+			}
+		}
+	}
+	walk("", d.base)
+	for selector, settings := range d.overlays {
+		walk("["+selector+"] ", settings)
+	}
+	if len(d.Features) > 0 {
+		out["features"] = string(encode(d.Features))
+	}
+	return out
+}

@@ -1,0 +1,15 @@
+package config
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// MaxBytes limits the text of a document, and that of its schema. Both are one record in `sys`.
+	MaxBytes = 256 << 10
+	// maxExpansion limits how much larger than MaxBytes YAML aliases may make a document.
+	maxExpansion = 4
+	// VersionsKept is the number of versions in the history of a document. Older ones are kept only while nodes may need them.
+	VersionsKept = 100
+	// MaxDocuments limits the documents of a cluster. Every heartbeat mentions each of them.
+	MaxDocuments = 64
+	// maxCauses limits the violations of a schema in one message.
+	maxCauses = 5
+)
