@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/retention"
 	"github.com/cairndb/cairn/meta/watchhub"
+	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/maintenance"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/shards"
@@ -44,6 +45,10 @@ type Config struct {
 	Attributes []string
 	// Shards lists the shard groups of the database for which this node has storage.
 	Shards []shards.Group
+	// Receivers take the settings of configuration documents, in addition to the storages of Shards.
+	Receivers []delivery.Receiver
+	// Process restarts the node for rolling restarts and upgrades. nil: they fail before they change anything.
+	Process delivery.Process
 	// Version is the semantic version of the binary.
 	Version string
 	Logger  *slog.Logger

@@ -19,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/api/transportpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/maintenance"
@@ -74,6 +75,7 @@ type member struct {
 	shards      *shards.Shards
 	ranges      *ranges.Controller
 	placement   *placement.Placement
+	delivery    *delivery.Delivery
 	ops         *ops.Manager
 	maintenance *maintenance.Maintenance
 }
@@ -134,6 +136,9 @@ func (n *Node) open() (err error) {
 	}()
 	n.diskBytes = membership.DiskBytes(n.cfg.StoreDir)
 	if n.disk, err = store.OpenDisk(eng); err != nil {
+		return fmt.Errorf("the store in %s: %w", n.cfg.StoreDir, err)
+	}
+	if err := n.disk.CheckRelease(n.cfg.Version); err != nil {
 		return fmt.Errorf("the store in %s: %w", n.cfg.StoreDir, err)
 	}
 	if n.registry, err = membership.OpenRegistry(eng, n.cfg.Logger); err != nil {
@@ -227,8 +232,12 @@ func (n *Node) newMember() (*member, error) {
 	m.ranges = ranges.New(ranges.Config{
 		Node: self, UnixMicros: micros, SplitBytes: n.cfg.SplitBytes, SplitQPS: n.cfg.SplitQPS, Logger: log,
 	}, m.store, m.router, m.transport, n.registry, m.shards)
-	m.placement = placement.New(placement.Config{Node: self, UnixMicros: micros, Logger: log}, m.store, m.router, m.members, m.shards)
-	m.ops = ops.New(ops.Config{Node: self, Cluster: ops.NewCluster(m.router, nodeStatus{m.members, m, self}), Store: opsStore{m.store, m.shards}, UnixMicros: micros, Logger: log})
+	m.placement = placement.New(placement.Config{Node: self, Logger: log}, m.store, m.router, m.members, m.shards)
+	m.delivery = n.newDelivery(m)
+	m.ops = ops.New(ops.Config{
+		Node: self, Cluster: ops.NewCluster(m.router, nodeStatus{m.members, m, self}), Store: opsStore{m.store, m.shards}, Status: n.server.Status,
+		Targets: m.delivery.Targets, Events: m.events, UnixMicros: micros, Logger: log,
+	})
 	m.maintenance, err = maintenance.New(maintenance.Config{
 		Identity: id, Engine: n.disk.Engine, Quota: n.cfg.QuotaBytes, Retention: n.cfg.Retention, OwnHistory: n.cfg.OwnHistory, Version: n.cfg.Version,
 		UnixMicros: micros, Logger: log,
@@ -251,6 +260,8 @@ func (n *Node) startMember(m *member) error {
 	})
 	n.registry.OnChange(m.placement.OnNodesChanged)
 	m.shards.Observe(m.ranges)
+	m.shards.LeadAfter(m.delivery.Ready())
+	m.members.Carry(m.delivery, m.ops)
 	nodepb.RegisterMembershipServer(m.transport, m.members)
 	nodepb.RegisterRangesServer(m.transport, m.ranges)
 	nodepb.RegisterSchedulerServer(m.transport, m.placement)
@@ -264,14 +275,15 @@ func (n *Node) startMember(m *member) error {
 	for _, view := range m.store.Views() {
 		m.router.Learn(view.Descriptor)
 	}
-	for _, part := range []interface{ Start() }{m.events, m.watches, m.leases, m.shards, m.ranges, m.members, m.maintenance, m.placement, m.ops} {
+	for _, part := range []interface{ Start() }{m.events, m.watches, m.leases, m.shards, m.ranges, m.members, m.maintenance, m.placement, m.delivery} {
 		part.Start()
 	}
 	m.transport.Serve(n.server.Late()) // not before: a store that is loading would deny its replicas
 	n.server.Provide(server.Parts{
 		Router: m.router, Leases: m.leases, Watches: m.watches, Keyspaces: m.ranges.Keyspaces(), Members: m.members, Maintenance: m.maintenance,
-		Operations: m.ops, Store: nodeStore{m.store, m, n.disk}, Shards: m.shards, Events: m.events,
+		Operations: m.ops, Store: nodeStore{m.store, m, n.disk}, Shards: m.shards, Events: m.events, Delivery: m.delivery,
 	})
+	m.ops.Start() // it asks the server for the status of the cluster
 	return nil
 }
 
@@ -288,6 +300,9 @@ func (n *Node) setServing(ok bool) {
 
 // Ready returns a channel that is closed when the node has joined its cluster and serves its APIs.
 func (n *Node) Ready() <-chan struct{} { return n.ready }
+
+// Delivery returns the settings of this node. Call it only after Ready.
+func (n *Node) Delivery() *delivery.Delivery { return n.member.Load().delivery }
 
 // Fatal returns a channel that receives at most one error. After it the node serves nothing and should be stopped.
 func (n *Node) Fatal() <-chan error { return n.fatal }
@@ -317,7 +332,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		defer close(ended)
 		n.running.Wait()
 		if m := n.member.Load(); m != nil { // the parts may have been started just now
-			for _, part := range []interface{ Stop() }{m.placement, m.ranges, m.maintenance, m.members, m.ops, m.watches, m.leases, m.shards, m.store, m.router, m.events} {
+			for _, part := range []interface{ Stop() }{m.placement, m.ranges, m.maintenance, m.members, m.ops, m.delivery, m.watches, m.leases, m.shards, m.store, m.router, m.events} {
 				part.Stop()
 			}
 			m.transport.Close()

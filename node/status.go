@@ -10,11 +10,13 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/server"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
+	"github.com/cairndb/cairn/shard"
 )
 
 // bootstrap implements server.Bootstrap.
@@ -190,3 +192,33 @@ func (n *Node) reading() *server.Reading {
 	r.Member = out
 	return r
 }
+
+// newDelivery connects the node's documents to their receivers.
+func (n *Node) newDelivery(m *member) *delivery.Delivery {
+	receivers := slices.Clone(n.cfg.Receivers)
+	for _, g := range m.shards.Configurable() {
+		receivers = append(receivers, delivery.Receiver{Document: cmp.Or(g.Document, g.Name), Group: g.Name, Configurable: g.Storage.(shard.Configurable)})
+	}
+	return delivery.New(delivery.Config{
+		Incarnation: n.disk.Incarnation(), StoreDir: n.cfg.StoreDir, Receivers: receivers, Process: n.cfg.Process, Host: deliveryHost{m.shards, n},
+		Sys: m.router, Events: m.events, Logger: n.cfg.Logger,
+	})
+}
+
+// deliveryHost implements delivery.Host.
+type deliveryHost struct {
+	*shards.Shards
+	n *Node
+}
+
+// OwnRecord implements delivery.Host. The configuration is newer than the stored record, but the cluster has the last word on a default name.
+func (h deliveryHost) OwnRecord() *metapb.NodeRecord {
+	r := h.n.record()
+	if !r.NameChosen {
+		r.Name = cmp.Or(h.n.registry.Record(h.n.disk.Node()).GetName(), r.Name)
+	}
+	return r
+}
+
+// SetClusterVersion implements delivery.Host.
+func (h deliveryHost) SetClusterVersion(v base.Version) error { return h.n.disk.SetClusterVersion(v) }

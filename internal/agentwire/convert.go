@@ -15,6 +15,7 @@ const (
 	Version          = 1
 	FeatureThrottle  = "throttle"
 	FeatureSupervise = "supervise"
+	FeatureConfigure = "configure"
 	SessionHeader    = "cairn-session"
 )
 
@@ -97,4 +98,14 @@ func Each[A, B any](in []A, convert func(A) B) (out []B) {
 		out = append(out, convert(a))
 	}
 	return out
+}
+
+// EncodeConfig encodes a configuration.
+func EncodeConfig(c shard.Config) *agentpb.Config {
+	return &agentpb.Config{Version: c.Version, Settings: c.Settings, Features: c.Features}
+}
+
+// DecodeConfig reverses EncodeConfig.
+func DecodeConfig(c *agentpb.Config) shard.Config {
+	return shard.Config{Version: c.GetVersion(), Settings: c.GetSettings(), Features: c.GetFeatures()}
 }

@@ -39,6 +39,7 @@ var layers = []struct {
 	{layer: 6, packages: []string{"node/lease"}},
 	{layer: 6, packages: []string{"node/watch"}},
 	{layer: 6, packages: []string{"node/ops"}},
+	{layer: 6, packages: []string{"node/delivery"}},
 	{layer: 6, packages: []string{"node/maintenance"}},
 	{layer: 7, packages: []string{"node/server"}},
 	{layer: 8, packages: []string{"node"}},

@@ -73,7 +73,7 @@ func (g *placement) schedule() {
 	}
 	g.updateRanges(st.Descriptor)
 	g.scheduler.SetPolicies(w.sys.policy)
-	g.scheduler.SetOperations(w.sys.ops, int64(w.now/time.Microsecond))
+	g.scheduler.SetOperations(w.sys.ops)
 	g.scheduler.SetNodes(p.membership.records, p.membership.health)
 	g.step()
 }

@@ -1,4 +1,4 @@
-// Package operation implements what operators ask for: drain, decommission, relocate, hold. It is stepped and pure: stored records and facts about nodes and ranges
+// Package operation implements what operators ask for: drain, decommission, relocate, hold (rollouts are in meta/rollout). It is stepped and pure: stored records and facts about nodes and ranges
 // go in, records to write come out. The leader of `sys` runs it (node/ops). Its successor continues from the records alone.
 //
 // An operation moves nothing itself. It marks nodes, and the schedulers read the marks and the operations (meta/scheduler). It ends when the stored descriptors show
@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -25,6 +26,7 @@ const (
 	decommission = metapb.OperationKind_OPERATION_KIND_DECOMMISSION
 	relocate     = metapb.OperationKind_OPERATION_KIND_RELOCATE
 	hold         = metapb.OperationKind_OPERATION_KIND_HOLD
+	rollout      = metapb.OperationKind_OPERATION_KIND_ROLLOUT
 
 	running   = metapb.OperationState_OPERATION_STATE_RUNNING
 	paused    = metapb.OperationState_OPERATION_STATE_PAUSED
@@ -45,9 +47,9 @@ func (c Change) Nothing() bool { return c.Op == nil && len(c.Nodes) == 0 }
 // Active reports whether the operation has not ended.
 func Active(op *metapb.Operation) bool { return op.State == running || op.State == paused }
 
-// ActiveAt is like Active, but also considers that holds expire.
-func ActiveAt(op *metapb.Operation, nowMicros int64) bool {
-	return Active(op) && (op.Kind != hold || op.UntilUnixMicros > nowMicros)
+// HoldTime returns the duration of a hold. Both times are from the same clock, and no other clock is compared with them.
+func HoldTime(op *metapb.Operation) time.Duration {
+	return time.Duration(op.UntilUnixMicros-op.CreatedUnixMicros) * time.Microsecond
 }
 
 // Kind returns the name of a kind for display.
@@ -60,7 +62,16 @@ func lower(prefix, name string) string { return strings.ToLower(strings.TrimPref
 
 // Describe returns a short description, such as "decommission n3, n4".
 func Describe(op *metapb.Operation) string {
-	if op.Kind != relocate {
+	switch r := op.Rollout; {
+	case r.GetKind() == metapb.RolloutKind_ROLLOUT_KIND_CONFIG:
+		return fmt.Sprintf("roll out %s v%d", r.Document, r.To)
+	case r.GetKind() == metapb.RolloutKind_ROLLOUT_KIND_UPGRADE:
+		return "upgrade to " + r.Binary
+	case len(r.GetScope()) > OperationSome:
+		return fmt.Sprintf("restart %d nodes", len(r.Scope))
+	case r != nil:
+		return "restart " + FormatNodes(r.Scope)
+	case op.Kind != relocate:
 		return Kind(op.Kind) + " " + FormatNodes(op.Nodes)
 	}
 	s := fmt.Sprintf("relocate %s to %s", base.RangeID(op.RangeId), FormatNodes(op.Voters))
@@ -79,17 +90,23 @@ func FormatNodes(nodes []uint64) string {
 	return strings.Join(parts, ", ")
 }
 
-// NodesOnHold returns the nodes that an operator may be stopping now. They receive nothing new, and are not replaced while they are down. They keep their leaders: a node that
-// stops transfers them itself.
-func NodesOnHold(ops []*metapb.Operation, nowMicros int64) []uint64 {
+// NodesOnHold returns the nodes that an operator or a rollout has reserved, sorted. They count as stopped in all checks of safety.
+func NodesOnHold(ops []*metapb.Operation) []uint64 {
 	var out []uint64
 	for _, op := range ops {
-		if op.Kind == hold && ActiveAt(op, nowMicros) {
+		if reserves(op) && Active(op) {
 			out = append(out, op.Nodes...)
 		}
 	}
-	slices.Sort(out)
-	return slices.Compact(out)
+	return sorted(out)
+}
+
+func reserves(op *metapb.Operation) bool { return op.Kind == hold || op.Kind == rollout }
+
+// Stopping reports whether the operation's nodes may stop at any time. They receive nothing new, and are not replaced while they are down. They keep their
+// leaders: a node that stops transfers them itself. A batch that is baking has to lead again, so that its gates see traffic.
+func Stopping(op *metapb.Operation) bool {
+	return reserves(op) && Active(op) && op.Rollout.GetPhase() != metapb.RolloutPhase_ROLLOUT_PHASE_BAKING
 }
 
 // sorted returns the ids in ascending order, without duplicates.
@@ -109,8 +126,8 @@ func overlap(a, b []uint64) (out []uint64) {
 	return out
 }
 
-// changed returns the operation's next record.
-func changed(op *metapb.Operation, nowMicros int64, f func(*metapb.Operation)) *metapb.Operation {
+// Changed returns the operation's next record, as modified by f.
+func Changed(op *metapb.Operation, nowMicros int64, f func(*metapb.Operation)) *metapb.Operation {
 	next := proto.CloneOf(op)
 	f(next)
 	next.Generation, next.ChangedUnixMicros = op.Generation+1, max(nowMicros, op.ChangedUnixMicros)

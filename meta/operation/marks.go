@@ -19,7 +19,7 @@ func Cancel(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 	case op.State == cancelled:
 		return Change{}, nil
 	case !Active(op):
-		return Change{}, ended(op)
+		return Change{}, Ended(op)
 	}
 	c, err := unmark(op, nodes, nowMicros, false)
 	if err != nil {
@@ -32,7 +32,7 @@ func Cancel(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 	if out := left(op, nodes); len(out) > 0 {
 		outcome += "; " + FormatNodes(out) + " had already left the cluster"
 	}
-	c.Op = changed(op, nowMicros, func(op *metapb.Operation) {
+	c.Op = Changed(op, nowMicros, func(op *metapb.Operation) {
 		op.State, op.Outcome, op.Waiting, op.EstimateMicros = cancelled, outcome, "", 0
 	})
 	return c, nil
@@ -42,7 +42,7 @@ func Cancel(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 func Pause(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (Change, error) {
 	switch {
 	case !Active(op):
-		return Change{}, ended(op)
+		return Change{}, Ended(op)
 	case op.Kind == hold:
 		return Change{}, &base.Refused{For: base.RefusedState, Reason: "a hold cannot be paused: it moves nothing",
 			Instead: fmt.Sprintf("end it with cairn op cancel %d", op.OpId)}
@@ -53,7 +53,7 @@ func Pause(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (C
 	if err != nil {
 		return Change{}, err
 	}
-	c.Op = changed(op, nowMicros, func(op *metapb.Operation) {
+	c.Op = Changed(op, nowMicros, func(op *metapb.Operation) {
 		op.State, op.Waiting, op.EstimateMicros = paused, pausedWhy(op), 0
 	})
 	return c, nil
@@ -67,7 +67,7 @@ func pausedWhy(op *metapb.Operation) string {
 func Resume(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (Change, error) {
 	switch {
 	case !Active(op):
-		return Change{}, ended(op)
+		return Change{}, Ended(op)
 	case op.State == running:
 		return Change{}, nil
 	}
@@ -83,7 +83,7 @@ func Resume(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 	if err != nil {
 		return Change{}, err
 	}
-	return Change{Nodes: marked, Op: changed(op, nowMicros, func(op *metapb.Operation) { op.State, op.Waiting = running, "" })}, nil
+	return Change{Nodes: marked, Op: Changed(op, nowMicros, func(op *metapb.Operation) { op.State, op.Waiting = running, "" })}, nil
 }
 
 // unmark removes the operation's marks. half leaves the nodes cordoned.
@@ -124,7 +124,7 @@ func unmark(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64, h
 
 // Released returns the operation after an operator removed its mark from a node. It continues with the other nodes, or is cancelled if there are none.
 func Released(op *metapb.Operation, node uint64, nowMicros int64) *metapb.Operation {
-	return changed(op, nowMicros, func(op *metapb.Operation) {
+	return Changed(op, nowMicros, func(op *metapb.Operation) {
 		op.Nodes = slices.DeleteFunc(op.Nodes, func(id uint64) bool { return id == node })
 		if len(op.Nodes) == 0 {
 			op.Nodes = []uint64{node}
@@ -144,7 +144,8 @@ func left(op *metapb.Operation, nodes []*metapb.NodeRecord) (out []uint64) {
 	return out
 }
 
-func ended(op *metapb.Operation) error {
+// Ended returns the error for a change of an operation that has ended.
+func Ended(op *metapb.Operation) error {
 	return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("operation %d has ended: %s", op.OpId, State(op.State)), Instead: "start a new one"}
 }
 

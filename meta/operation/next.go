@@ -14,7 +14,7 @@ import (
 
 // ClusterState holds the facts by which the progress of an operation is judged.
 type ClusterState struct {
-	NowMicros int64        // Unix time, for records and the end of holds
+	NowMicros int64        // Unix time, for records
 	Now       base.Instant // monotonic time of the caller
 	Nodes     []*metapb.NodeRecord
 	// Unknown is the reason why the following fields are missing. Empty if they are not.
@@ -42,7 +42,7 @@ func Next(op *metapb.Operation, w *ClusterState, pace *Pace) (Change, error) {
 	case !Active(op):
 		return Change{}, nil
 	case op.Kind == hold:
-		if op.UntilUnixMicros <= w.NowMicros {
+		if pace.HoldLeft(op, w.Now) <= 0 {
 			return end(op, w, done, "expired"), nil
 		}
 		return Change{}, nil
@@ -173,7 +173,7 @@ func nextRelocate(op *metapb.Operation, w *ClusterState, pace *Pace) Change {
 
 // end returns the operation's final record.
 func end(op *metapb.Operation, w *ClusterState, state metapb.OperationState, outcome string) Change {
-	return Change{Op: changed(op, w.NowMicros, func(op *metapb.Operation) {
+	return Change{Op: Changed(op, w.NowMicros, func(op *metapb.Operation) {
 		op.State, op.Outcome, op.Waiting, op.EstimateMicros = state, outcome, "", 0
 		if state == done {
 			op.Left, op.BytesLeft = 0, 0
@@ -195,7 +195,7 @@ func report(op *metapb.Operation, w *ClusterState, pace *Pace, m measure) Change
 	case pace.Stalled(w.Now):
 		waiting = "waiting because " + stalled(op, w, m)
 	}
-	next := changed(op, w.NowMicros, func(op *metapb.Operation) {
+	next := Changed(op, w.NowMicros, func(op *metapb.Operation) {
 		op.Waiting = waiting
 		if known {
 			op.Left, op.BytesLeft = m.left, bytesLeft

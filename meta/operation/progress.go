@@ -1,7 +1,9 @@
 package operation
 
 import (
+	"cmp"
 	"slices"
+	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -73,6 +75,12 @@ func (p *Pace) Marked(r *metapb.NodeRecord, now base.Instant) base.Instant {
 	}
 	p.marked[r.NodeId] = sighting{r.Generation, now}
 	return now
+}
+
+// HoldLeft returns the remaining time of a hold. It counts from the first call, so a hold lasts longer if `sys` changes its leader, but no clock can shorten it.
+func (p *Pace) HoldLeft(op *metapb.Operation, now base.Instant) time.Duration {
+	p.since = cmp.Or(p.since, now)
+	return HoldTime(op) - now.Sub(p.since)
 }
 
 // Observe records what is left. If it has grown, because ranges split or replicas arrived, the measurement starts anew.

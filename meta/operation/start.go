@@ -31,7 +31,7 @@ func Start(asked *metapb.Operation, id uint64, k *Known) (Change, error) {
 		return Change{}, err
 	}
 	for _, other := range k.Operations {
-		if !ActiveAt(other, k.NowMicros) {
+		if !Active(other) {
 			continue
 		}
 		if same(op, other) {
@@ -168,7 +168,7 @@ func fights(op, other *metapb.Operation) string {
 		if both := overlap(op.Nodes, other.Voters); len(both) > 0 && (op.Kind == decommission || op.Kind == drain && slices.Contains(both, other.Leader)) {
 			return fmt.Sprintf("%s and moves the range to %s", is, FormatNodes(both))
 		}
-	case op.Kind == hold || other.Kind == hold:
+	case reserves(op) || reserves(other):
 		if both := overlap(op.Nodes, other.Nodes); len(both) > 0 && (op.Kind == decommission || other.Kind == decommission) {
 			return fmt.Sprintf("%s: nothing can move off %s while it is stopped", is, FormatNodes(both))
 		}

@@ -105,7 +105,7 @@ func (s *story) verb(c *datadriven.TestData) (string, error) {
 	case "node":
 		return s.changeNode(c)
 	case "held":
-		return operation.FormatNodes(operation.NodesOnHold(s.ops, s.now)) + "\n", nil
+		return operation.FormatNodes(operation.NodesOnHold(s.ops)) + "\n", nil
 	}
 	return "", fmt.Errorf("unknown command %s", c.Cmd)
 }

@@ -14,8 +14,7 @@ func TestNodeOnHoldIsNotReplaced(t *testing.T) {
 	const hold = 60 * time.Second
 	w := newWorld(1, 4)
 	w.addRange(descriptor(100, 1, 2, 3))
-	w.ops = []*metapb.Operation{{OpId: 7, Kind: metapb.OperationKind_OPERATION_KIND_HOLD, State: metapb.OperationState_OPERATION_STATE_RUNNING, Nodes: []uint64{3},
-		UntilUnixMicros: int64(w.now.Add(hold) / 1000)}}
+	w.ops = []*metapb.Operation{{OpId: 7, Kind: metapb.OperationKind_OPERATION_KIND_HOLD, State: metapb.OperationState_OPERATION_STATE_RUNNING, Nodes: []uint64{3}}}
 	w.scheduler(0)
 	w.run(10 * time.Second)
 	w.nodes[3].down = true
@@ -27,6 +26,7 @@ func TestNodeOnHoldIsNotReplaced(t *testing.T) {
 	if got := on(); len(got) != 3 || got[2] != 3 {
 		t.Errorf("while n3 is on hold: got replicas on %v\n%s", got, w.log.String())
 	}
+	w.ops = nil
 	w.run(40 * time.Second)
 	if got := on(); len(got) != 3 || got[2] != 4 {
 		t.Errorf("after the hold: got replicas on %v\n%s", got, w.log.String())

@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/operation"
 )
 
 // The inputs of a Scheduler, converted for the planner.
@@ -221,8 +222,9 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 	}
 	v.LeadWeight = min(v.LeadWeight, 2*v.Weight)
 	if op := s.stopping[id]; op != 0 {
-		v.Overloaded = fmt.Sprintf("an operator is about to stop it (operation %d)", op)
-		if v.State == allocator.Failed || v.State == allocator.Suspect { // an operator announced the stop: replace nothing meanwhile
+		v.Cordoned = true // for urgent repairs, which accept an overloaded node
+		v.Overloaded = fmt.Sprintf("operation %d may stop it", op)
+		if v.State == allocator.Failed || v.State == allocator.Suspect { // the stop was announced: replace nothing meanwhile
 			v.State, v.Suspected = allocator.Suspect, 0
 		}
 	}
@@ -278,19 +280,18 @@ func (s *Scheduler) SetPolicies(records []*metapb.PolicyRecord) {
 	}
 }
 
-// SetOperations replaces all stored operations. nowUnixMicros is wall-clock time, because their deadlines are.
-func (s *Scheduler) SetOperations(ops []*metapb.Operation, nowUnixMicros int64) {
+// SetOperations replaces all stored operations.
+func (s *Scheduler) SetOperations(ops []*metapb.Operation) {
 	relocations, stopping := make(map[base.RangeID]*metapb.Operation), make(map[base.NodeID]uint64)
 	for _, op := range ops {
 		switch {
-		case op.State != metapb.OperationState_OPERATION_STATE_RUNNING:
-		case op.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE:
-			if old := relocations[base.RangeID(op.RangeId)]; old == nil || old.OpId < op.OpId { // the newest request counts
-				relocations[base.RangeID(op.RangeId)] = op
-			}
-		case op.Kind == metapb.OperationKind_OPERATION_KIND_HOLD && op.UntilUnixMicros > nowUnixMicros:
+		case operation.Stopping(op):
 			for _, n := range op.Nodes {
 				stopping[base.NodeID(n)] = op.OpId
+			}
+		case op.State == metapb.OperationState_OPERATION_STATE_RUNNING && op.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE:
+			if old := relocations[base.RangeID(op.RangeId)]; old == nil || old.OpId < op.OpId { // the newest request counts
+				relocations[base.RangeID(op.RangeId)] = op
 			}
 		}
 	}

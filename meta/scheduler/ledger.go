@@ -247,6 +247,11 @@ func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
 	if r.desc.Shard.GetPaused() {
 		return desc.ShardPaused
 	}
+	for _, id := range e.decision.Voters {
+		if op := s.stopping[id]; op != 0 && !voted(r.desc, id) {
+			return fmt.Sprintf("operation %d may stop %s", op, id)
+		}
+	}
 	if len(e.decision.Removes) == 0 || desc.Joint(r.desc) {
 		return ""
 	}

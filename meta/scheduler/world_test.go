@@ -179,7 +179,7 @@ func (w *world) inform() {
 			d.Update(known[id])
 		}
 		d.SetPolicies(w.policy)
-		d.SetOperations(w.ops, int64(w.now/1000))
+		d.SetOperations(w.ops)
 		d.SetNodes(records, health)
 	}
 }

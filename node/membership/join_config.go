@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // Store is the part of a node's store that a Joiner needs. Each write is one batch, durable when the method returns. A Joiner makes no concurrent
@@ -88,7 +89,7 @@ func (c *JoinConfig) Validate() error {
 		if err := CheckAddress(c.Self.Address); err != nil {
 			problem("advertised address: %w", err)
 		}
-		if _, err := parseVersion(c.Self.Version); err != nil {
+		if _, err := base.ParseRelease(c.Self.Version); err != nil {
 			errs = append(errs, err)
 		}
 	}

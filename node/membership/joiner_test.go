@@ -266,23 +266,11 @@ func TestReplaceLostStore(t *testing.T) {
 }
 
 func TestVersionCompatibility(t *testing.T) {
-	for _, c := range []struct {
-		member, newcomer string
-		ok               bool
-	}{
-		{"0.1.0", "0.1.7", true}, {"0.1.0", "0.2.0-rc.1", true}, {"v0.2.0", "0.1.3+build", true},
-		{"0.1.0", "0.3.0", false}, {"0.3.0", "0.1.0", false}, {"1.0.0", "0.9.0", false},
-		{"0.1.0", "", false}, {"0.1.0", "1", false}, {"0.1.0", "a.b.c", false},
-	} {
-		if err := compatible(c.member, c.newcomer); (err == nil) != c.ok {
-			t.Errorf("member %s, new node %s: got error %v, want success %t", c.member, c.newcomer, err, c.ok)
-		}
-	}
 	w := newWorld(t)
 	m := w.newcomer(w.cluster(1)...)
 	m.cfg.Self = &metapb.NodeRecord{Address: m.address, Version: "0.3.0"}
 	m.start()
-	wantRefused(t, m.wait().err, "at most one minor version apart")
+	wantRefused(t, m.wait().err, "too new for a cluster of version 0.1")
 }
 
 func TestAnnounceUpdatesRecord(t *testing.T) {

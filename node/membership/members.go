@@ -44,6 +44,19 @@ type Database interface {
 	AddLoad(*metapb.NodeLoad)
 }
 
+// Reporter is this node's side of rollouts. delivery.Delivery implements it. Its methods must not block.
+type Reporter interface {
+	// Report returns what the node has in force.
+	Report() *metapb.NodeReport
+	// OnTargets is called with the answer to a heartbeat that was sent age ago. t may be nil.
+	OnTargets(t *metapb.Targets, age time.Duration)
+}
+
+// Driver is the side of the leader of `sys`. ops.Manager implements it.
+type Driver interface {
+	OnHeartbeat(*metapb.HeartbeatRequest) *metapb.Targets
+}
+
 // Members knows which nodes belong to the cluster, where they are, and which are healthy. It also keeps this node a member: it announces the node, sends its
 // heartbeats, and fences it. It is safe for concurrent use.
 type Members struct {
@@ -59,6 +72,8 @@ type Members struct {
 	monitor   *Monitor
 	gossip    *Gossip
 	gauges    *Gauges
+	reporter  Reporter
+	driver    Driver
 	alarms    atomic.Pointer[[]*pb.AlarmMember]
 
 	sysChanged chan struct{} // capacity 1; signals that the records may have changed
@@ -86,7 +101,7 @@ func New(cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt
 		return nil, err
 	}
 	m.monitor, err = NewMonitor(MonitorConfig{
-		Node: d.Node(), Incarnation: d.Incarnation(), Address: cfg.Address, Version: cfg.Version, Cluster: heartbeatCluster{rt}, Host: m, Now: s.Now,
+		Node: d.Node(), Incarnation: d.Incarnation(), Address: cfg.Address, Version: cfg.Version, Cluster: reportingCluster{heartbeatCluster{rt}, m}, Host: m, Now: s.Now,
 		UnixMicros: cfg.UnixMicros, Logger: cfg.Logger,
 	})
 	if err != nil {
@@ -101,6 +116,9 @@ func New(cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt
 	reg.OnChange(m.gossip.Wake)
 	return m, nil
 }
+
+// Carry makes heartbeats carry the reports and targets of rollouts. Call it before Start.
+func (m *Members) Carry(r Reporter, d Driver) { m.reporter, m.driver = r, d }
 
 // Start starts the background work.
 func (m *Members) Start() {
@@ -238,7 +256,11 @@ func (m *Members) Heartbeat(_ context.Context, h *metapb.HeartbeatRequest) (*met
 	if err := m.router.CheckLeads(base.RangeSys); err != nil {
 		return nil, err
 	}
-	return m.monitor.Heartbeat(h)
+	resp, err := m.monitor.Heartbeat(h)
+	if err == nil {
+		resp.Targets = m.driver.OnHeartbeat(h)
+	}
+	return resp, err
 }
 
 // heartbeatCluster implements HeartbeatCluster.
@@ -255,6 +277,21 @@ func (c heartbeatCluster) Heartbeat(ctx context.Context, h *metapb.HeartbeatRequ
 		return nil, 0, err
 	}
 	return resp, by, nil
+}
+
+// reportingCluster adds the node's report to each heartbeat, and passes on the targets in the answer.
+type reportingCluster struct {
+	heartbeatCluster
+	m *Members
+}
+
+// Heartbeat implements HeartbeatCluster.
+func (c reportingCluster) Heartbeat(ctx context.Context, h *metapb.HeartbeatRequest) (*metapb.HeartbeatResponse, base.NodeID, error) {
+	sent := c.m.store.Now()
+	h.Report = c.m.reporter.Report()
+	resp, by, err := c.heartbeatCluster.Heartbeat(ctx, h)
+	c.m.reporter.OnTargets(resp.GetTargets(), c.m.store.Now().Sub(sent))
+	return resp, by, err
 }
 
 // NodeStatus requests the status of another node.

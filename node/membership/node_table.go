@@ -5,6 +5,7 @@ import (
 	"context"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/systable"
 )
 
@@ -20,6 +21,8 @@ type nodeTable struct {
 	last       uint64 // highest allocated id
 	counterRev int64  // 0 if the counter was never written
 	nodes      []versionedRecord
+	version    base.Version // of the cluster
+	versionRev int64
 }
 
 func readNodeTable(ctx context.Context, r systable.Reader) (*nodeTable, error) {
@@ -40,12 +43,20 @@ func readNodeTable(ctx context.Context, r systable.Reader) (*nodeTable, error) {
 	if err != nil {
 		return nil, err
 	}
-	t := &nodeTable{last: last, counterRev: counter.ModRevision, nodes: make([]versionedRecord, len(kvs))}
+	version, err := systable.Get(ctx, r, systable.ClusterVersionKey())
+	if err != nil {
+		return nil, err
+	}
+	t := &nodeTable{last: last, counterRev: counter.ModRevision, nodes: make([]versionedRecord, len(kvs)),
+		version: base.ClusterVersion(string(version.Value)), versionRev: version.ModRevision}
 	for i, rec := range records {
 		t.nodes[i] = versionedRecord{record: rec, modRevision: kvs[i].ModRevision}
 	}
 	return t, nil
 }
+
+// isNew reports whether the cluster has just been created. Its first change sets its version.
+func (t *nodeTable) isNew() bool { return len(t.nodes) == 0 && t.versionRev == 0 }
 
 // nextID returns an id that was never allocated.
 func (t *nodeTable) nextID() uint64 { return t.last + 1 }
@@ -124,6 +135,10 @@ func (t *nodeTable) commit(ctx context.Context, cl systable.KV, c *change) (done
 	if c.addresses {
 		txn.At(systable.NodeCounter(), t.counterRev)
 		txn.PutCounter(systable.NodeCounter(), max(t.last, c.record.NodeId))
+	}
+	txn.At(systable.ClusterVersionKey(), t.versionRev) // an older binary must not slip in while the upgrade is finalized
+	if t.isNew() {
+		txn.Put(systable.ClusterVersionKey(), []byte(t.version.String()))
 	}
 	return txn.Commit(ctx, cl)
 }

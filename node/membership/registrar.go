@@ -58,7 +58,7 @@ func (c *RegistrarConfig) Validate() error {
 	if c.Identity == nil {
 		errs = append(errs, errors.New("missing Identity"))
 	}
-	if _, err := parseVersion(c.Version); err != nil {
+	if _, err := base.ParseRelease(c.Version); err != nil {
 		errs = append(errs, err)
 	}
 	return errors.Join(errs...)
@@ -90,7 +90,7 @@ func (r *Registrar) Join(ctx context.Context, req *clusterpb.JoinRequest) (*clus
 	n.replaceLost = req.ReplaceLost
 	n.answer, n.probeErr = r.probe(ctx, req.Node.Address)
 	var id uint64
-	nodes, err := r.update(ctx, func(t *nodeTable) (*change, error) {
+	nodes, err := r.update(ctx, req.Node, func(t *nodeTable) (*change, error) {
 		c, err := admit(t, n)
 		if c != nil {
 			id = c.record.NodeId
@@ -125,7 +125,7 @@ func (r *Registrar) Announce(ctx context.Context, req *clusterpb.AnnounceRequest
 	}
 	n := newNewcomer(req.Node, req.Lineage, own, r.cfg.UnixMicros())
 	probed := false
-	nodes, err := r.update(ctx, func(t *nodeTable) (*change, error) {
+	nodes, err := r.update(ctx, req.Node, func(t *nodeTable) (*change, error) {
 		old := t.byID(req.Node.NodeId)
 		if !probed && (old == nil || old.record.Address != req.Node.Address) {
 			n.answer, n.probeErr = r.probe(ctx, req.Node.Address)
@@ -150,9 +150,6 @@ func (r *Registrar) checkNode(n *metapb.NodeRecord) error {
 	if err := CheckAddress(n.Address); err != nil {
 		return refusef("advertised address: %v: set it with --advertise", err)
 	}
-	if err := compatible(r.cfg.Version, n.Version); err != nil {
-		return refusef("%v", err)
-	}
 	return nil
 }
 
@@ -166,11 +163,17 @@ func (r *Registrar) probe(ctx context.Context, address string) (*clusterpb.Ident
 
 // update reads the node table, calls decide, and commits the change that it returns, until a commit succeeds. It returns the resulting records.
 // decide recognizes the writes of earlier attempts, so a retry resolves an ambiguous commit.
-func (r *Registrar) update(ctx context.Context, decide func(*nodeTable) (*change, error)) ([]*metapb.NodeRecord, error) {
+func (r *Registrar) update(ctx context.Context, asking *metapb.NodeRecord, decide func(*nodeTable) (*change, error)) ([]*metapb.NodeRecord, error) {
 	for range registrarTries {
 		t, err := readNodeTable(ctx, r.cfg.Cluster)
 		if err != nil {
 			return nil, err
+		}
+		if t.isNew() {
+			t.version, _ = base.ParseRelease(r.cfg.Version) // Validate has checked it
+		}
+		if err := t.version.Admit(asking.Version); err != nil {
+			return nil, refusef("%v", err)
 		}
 		c, err := decide(t)
 		if err != nil {

@@ -10,14 +10,12 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/allocator"
-	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/scheduler"
-	"github.com/cairndb/cairn/node/systable"
 )
 
 // Requests that could not complete are rejected before they start, with the reason and an alternative. The error is a *base.Refused.
@@ -27,7 +25,7 @@ func refuse(reason, instead string) error {
 }
 
 // check returns an error if an operation could not complete.
-func (c *cluster) check(op *metapb.Operation, ops []*metapb.Operation, nowMicros int64) error {
+func (c *cluster) check(op *metapb.Operation) error {
 	switch op.Kind {
 	case metapb.OperationKind_OPERATION_KIND_DRAIN:
 		return c.checkDrain(op)
@@ -36,7 +34,7 @@ func (c *cluster) check(op *metapb.Operation, ops []*metapb.Operation, nowMicros
 	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
 		return c.checkRelocate(op)
 	case metapb.OperationKind_OPERATION_KIND_HOLD:
-		return c.refuseFindings("not safe to stop "+operation.FormatNodes(op.Nodes), allocator.SafeToStop(c.snapshot(), ids(union(op.Nodes, operation.NodesOnHold(ops, nowMicros)))))
+		return refuse("a hold is not started this way", "call SafeToStop")
 	}
 	return nil
 }
@@ -256,61 +254,6 @@ func (c *cluster) localities() string {
 		parts[i] = fmt.Sprintf("%s (%s)", what, plural(counts[what], "node", "nodes"))
 	}
 	return strings.Join(parts, ", ")
-}
-
-// SafeToStop reports whether nodes can be stopped together, in addition to those that are down or held. With hold, the answer stays valid for that time.
-func (m *Manager) SafeToStop(ctx context.Context, nodes []uint64, hold time.Duration, status StatusFunc) (*clusterpb.SafeToStopResponse, error) {
-	if hold > holdMost {
-		return nil, &base.Refused{For: base.RefusedMalformed, Reason: fmt.Sprintf("hold of %s is too long", hold), Instead: fmt.Sprintf("hold for at most %s and repeat that, or decommission the nodes", holdMost)}
-	}
-	var resp *clusterpb.SafeToStopResponse
-	var state *cluster
-	err := m.change(ctx, func(r *records, t *systable.Txn) (bool, error) {
-		now := m.cfg.UnixMicros()
-		asked := &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_HOLD, Nodes: nodes, UntilUnixMicros: now + max(hold, time.Second).Microseconds()}
-		c, err := operation.Start(asked, r.last+1, &operation.Known{NowMicros: now, Operations: r.ops, Nodes: r.nodes})
-		if err != nil {
-			return false, err
-		}
-		if state == nil {
-			if state, err = m.survey(ctx, r, status); err != nil {
-				return false, err
-			}
-		}
-		resp = state.safeToStop(union(c.Op.Nodes, operation.NodesOnHold(r.ops, now)))
-		if !resp.Safe || hold <= 0 {
-			return false, nil
-		}
-		resp.HoldOpId = c.Op.OpId
-		t.At(systable.OperationCounter(), r.counter)
-		t.PutCounter(systable.OperationCounter(), c.Op.OpId)
-		r.add(t, c)
-		r.prune(t)
-		return true, nil
-	})
-	return resp, err
-}
-
-func (c *cluster) safeToStop(nodes []uint64) *clusterpb.SafeToStopResponse {
-	findings := allocator.SafeToStop(c.snapshot(), ids(nodes))
-	resp := &clusterpb.SafeToStopResponse{Safe: len(findings) == 0, Ranges: uint64(len(c.ranges))}
-	keyspace := make(map[uint64]string, len(c.ranges))
-	for i := range c.ranges {
-		keyspace[c.ranges[i].RangeId] = c.name(base.KeyspaceID(c.ranges[i].KeyspaceId))
-	}
-	for _, f := range findings {
-		what := c.keyspacesIn(f.What)
-		if f.Count > 1 {
-			what += fmt.Sprintf(" (and %s)", plural(f.Count-1, "other range", "other ranges"))
-		}
-		resp.Findings = append(resp.Findings, &clusterpb.StopFinding{RangeId: uint64(f.Range), Keyspace: keyspace[uint64(f.Range)], What: what, Next: f.Next})
-	}
-	if len(c.held) > 0 {
-		for _, f := range resp.Findings {
-			f.What += fmt.Sprintf("; also counts %s as stopped because of a hold (cairn op ls)", operation.FormatNodes(c.held))
-		}
-	}
-	return resp
 }
 
 // MayTransfer returns the range if node to can lead it.

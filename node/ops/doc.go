@@ -1,4 +1,4 @@
-// Package ops stores operations and policies as records in `sys`, and drives the operations.
+// Package ops stores operations, policies and configuration documents as records in `sys`, and drives the operations.
 //
 // All state is in `sys`, so the managers of all nodes can work at the same time. An operation starts or ends in one transaction over its record and those
 // of its nodes (see meta/operation); if two requests change the same record, one of them retries. On the leader of `sys`, the manager also determines the
@@ -6,24 +6,35 @@
 package ops
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"sync"
 	"sync/atomic"
+	"time"
 
+	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/rollout"
+	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
 // Config configures a Manager.
 type Config struct {
-	Node       base.NodeID
-	Cluster    Cluster
-	Store      Store
-	UnixMicros func() int64 // wall clock
+	Node    base.NodeID
+	Cluster Cluster
+	Store   Store
+	// Status returns the status of all nodes and their ranges.
+	Status func(context.Context) *clusterpb.StatusResponse
+	// Targets returns the last answer to this node's heartbeats, or nil.
+	Targets    func() *metapb.Targets
+	Settle     time.Duration // between reserving nodes for a hold and judging them; 0: operation.OperationSettle
+	Events     *events.Log   // nil: events are discarded
+	UnixMicros func() int64  // wall clock
 	Logger     *slog.Logger
 }
 
@@ -39,6 +50,12 @@ type Manager struct {
 	mu      sync.Mutex
 	changed chan struct{} // closed when `sys` has changed on this node
 
+	rollouts struct {
+		sync.Mutex
+		driver *rollout.Driver // nil unless this node leads `sys`
+		term   uint64
+	}
+
 	drive  driver // used only by run
 	counts struct{ running, paused, done, failed atomic.Int64 }
 }
@@ -48,12 +65,16 @@ func New(cfg Config) *Manager {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
+	cfg.Settle = cmp.Or(cfg.Settle, operation.OperationSettle)
 	ctx, cancel := context.WithCancel(context.Background())
 	return &Manager{cfg: cfg, wake: make(chan struct{}, 1), ctx: ctx, cancel: cancel, changed: make(chan struct{})}
 }
 
 // Start starts the loop that drives operations while this node leads `sys`.
-func (m *Manager) Start() { m.wg.Go(m.run) }
+func (m *Manager) Start() {
+	m.wg.Go(m.run)
+	m.wg.Go(m.runRollouts)
+}
 
 // Stop stops the loop.
 func (m *Manager) Stop() {
@@ -102,18 +123,18 @@ func (m *Manager) nextChange() <-chan struct{} {
 
 // Watch calls send with the current state of an operation, and again after each change, until it has ended. This node must have a replica of `sys`.
 func (m *Manager) Watch(ctx context.Context, id uint64, send func(*metapb.Operation) error) error {
-	var sent uint64
+	var sent *metapb.Operation
 	for {
 		next := m.nextChange() // before reading, so as not to miss a change
 		op, err := m.Operation(ctx, id)
 		if err != nil {
 			return err
 		}
-		if op.Generation != sent {
+		if op.Generation != sent.GetGeneration() || op.Waiting != sent.GetWaiting() {
 			if err := send(op); err != nil {
 				return err
 			}
-			sent = op.Generation
+			sent = op
 		}
 		if !operation.Active(op) {
 			return nil
@@ -121,8 +142,13 @@ func (m *Manager) Watch(ctx context.Context, id uint64, send func(*metapb.Operat
 		if !m.cfg.Store.Has(base.RangeSys) {
 			return &base.NotLeader{Range: base.RangeSys} // the replica was moved: the client asks another node
 		}
+		var poll <-chan time.Time
+		if op.Rollout != nil { // what it waits for changes without a write
+			poll = time.After(rolloutPoll)
+		}
 		select {
 		case <-next:
+		case <-poll:
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-m.ctx.Done():

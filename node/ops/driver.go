@@ -74,25 +74,25 @@ func (m *Manager) stepAll() (time.Duration, bool) {
 			delete(m.drive.sizes, op.OpId)
 			continue
 		}
-		next, ok := m.nextStep(op)
-		if ok {
-			if err := m.step(op, r); err != nil && m.ctx.Err() == nil {
-				m.cfg.Logger.Info("cannot update an operation; trying again", "id", op.OpId, "error", err)
-			}
-			if !timed || next < wait {
-				wait, timed = next, true
-			}
+		if op.Rollout != nil || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
+			continue
+		}
+		if err := m.step(op, r); err != nil && m.ctx.Err() == nil {
+			m.cfg.Logger.Info("cannot update an operation; trying again", "id", op.OpId, "error", err)
+		}
+		if next := m.nextStep(op); !timed || next < wait {
+			wait, timed = next, true
 		}
 	}
 	return wait, timed
 }
 
-// nextStep returns the time until the operation's next step, or false if only a change of its record requires one.
-func (m *Manager) nextStep(op *metapb.Operation) (time.Duration, bool) {
+// nextStep returns the time until the next step of a running operation.
+func (m *Manager) nextStep(op *metapb.Operation) time.Duration {
 	if op.Kind == metapb.OperationKind_OPERATION_KIND_HOLD {
-		return max(time.Duration(op.UntilUnixMicros-m.cfg.UnixMicros())*time.Microsecond, operationPoll), true
+		return max(m.drive.pace[op.OpId].HoldLeft(op, m.cfg.Store.Now()), operationPoll)
 	}
-	return operationPoll, op.State == metapb.OperationState_OPERATION_STATE_RUNNING
+	return operationPoll
 }
 
 // step determines the progress of an operation and records it. If its record, or a node's, has changed meanwhile, the next pass follows soon.
@@ -117,16 +117,23 @@ func (m *Manager) step(op *metapb.Operation, r *records) error {
 	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout) // a new time-out, because observe may have used up the first
 	defer cancel()
 	written, err := t.Commit(ctx, m.cfg.Cluster)
-	if err == nil && written && c.Op != nil && !operation.Active(c.Op) {
-		switch c.Op.State {
-		case metapb.OperationState_OPERATION_STATE_DONE:
-			m.counts.done.Add(1)
-		case metapb.OperationState_OPERATION_STATE_FAILED:
-			m.counts.failed.Add(1)
-		}
-		m.cfg.Logger.Info("operation ended", "id", op.OpId, "what", operation.Describe(op), "state", operation.State(c.Op.State), "outcome", c.Op.Outcome)
+	if written && c.Op != nil {
+		m.countEnded(c.Op)
 	}
 	return err
+}
+
+// countEnded counts and logs an operation if it has ended.
+func (m *Manager) countEnded(op *metapb.Operation) {
+	switch op.State {
+	case metapb.OperationState_OPERATION_STATE_DONE:
+		m.counts.done.Add(1)
+	case metapb.OperationState_OPERATION_STATE_FAILED:
+		m.counts.failed.Add(1)
+	}
+	if !operation.Active(op) {
+		m.cfg.Logger.Info("operation ended", "id", op.OpId, "what", operation.Describe(op), "state", operation.State(op.State), "outcome", op.Outcome)
+	}
 }
 
 // observe collects the facts that determine an operation's progress.

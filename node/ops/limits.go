@@ -22,6 +22,12 @@ const (
 	operationPoll      = time.Second
 	operationScanShare = 20
 	operationScanRange = 5 * time.Microsecond
+	// rolloutPoll is the least interval between the steps of a rollout: half that of the heartbeats, which bring its evidence.
+	rolloutPoll = 500 * time.Millisecond
+	// rolloutStepTimeout limits reading the records and surveying the ranges. A failed survey must not delay a rollback for long.
+	rolloutStepTimeout = 20 * time.Second
+	// maxCommentBytes limits the author and comment of a document's version, which its history lists.
+	maxCommentBytes = 1024
 	// operationsKept limits the stored records of completed operations: some months of history.
 	operationsKept = 200
 	// holdMost limits how long nodes may be marked as about to stop. Meanwhile, their replicas are not replaced if they are down.

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -12,17 +14,13 @@ import (
 	"github.com/cairndb/cairn/node/systable"
 )
 
-// StatusFunc returns the status of all nodes and their ranges.
-type StatusFunc func(context.Context) *clusterpb.StatusResponse
-
 // List returns the active operations, or all if ended is set, sorted by id.
 func (m *Manager) List(ctx context.Context, ended bool) ([]*metapb.Operation, error) {
 	ops, err := systable.Operations(ctx, m.cfg.Cluster)
-	if err != nil || ended {
-		return ops, err
+	for _, op := range ops {
+		m.withProgress(op)
 	}
-	now := m.cfg.UnixMicros()
-	return slices.DeleteFunc(ops, func(op *metapb.Operation) bool { return !operation.ActiveAt(op, now) }), nil
+	return slices.DeleteFunc(ops, func(op *metapb.Operation) bool { return !ended && !operation.Active(op) }), err
 }
 
 // Operation returns the operation with this id.
@@ -35,14 +33,20 @@ func (m *Manager) Operation(ctx context.Context, id uint64) (*metapb.Operation, 
 		return nil, noOperation(id)
 	}
 	op := &metapb.Operation{}
-	return op, systable.Decode(kv, op)
+	err = systable.Decode(kv, op)
+	return m.withProgress(op), err
 }
 
 // Begin starts an operation, unless the same one is already active: then it returns that. It rejects an operation that could not complete. With dryRun it
 // changes nothing. steps describes what will be done.
-func (m *Manager) Begin(ctx context.Context, asked *metapb.Operation, dryRun bool, status StatusFunc) (op *metapb.Operation, steps []string, err error) {
+func (m *Manager) Begin(ctx context.Context, asked *metapb.Operation, dryRun bool) (op *metapb.Operation, steps []string, err error) {
 	if asked == nil {
 		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing operation"}
+	}
+	if asked.Rollout != nil {
+		r := proto.CloneOf(asked.Rollout)
+		r.Reason = "" // only Cairn itself has one
+		return m.beginRollout(ctx, r, dryRun)
 	}
 	var state *cluster // read once: a conflict on the records does not change the index
 	var found *metapb.RangeDescriptor
@@ -64,18 +68,15 @@ func (m *Manager) Begin(ctx context.Context, asked *metapb.Operation, dryRun boo
 			return false, nil
 		}
 		if state == nil {
-			if state, err = m.survey(ctx, r, status); err != nil {
+			if state, err = m.survey(ctx, r); err != nil {
 				return false, err
 			}
 		}
-		if err := state.check(op, r.ops, k.NowMicros); err != nil {
+		if err := state.check(op); err != nil {
 			return false, err
 		}
 		steps = state.steps(op, c.Nodes)
-		t.At(systable.OperationCounter(), r.counter)
-		t.PutCounter(systable.OperationCounter(), op.OpId)
-		r.add(t, c)
-		r.prune(t)
+		r.begin(t, c)
 		return !dryRun, nil
 	})
 	if err != nil {
@@ -102,7 +103,12 @@ func (m *Manager) Change(ctx context.Context, id uint64, change clusterpb.Operat
 		if op, err = r.operation(id); err != nil {
 			return false, err
 		}
-		c, err := f(op, r.nodes, m.cfg.UnixMicros())
+		var c operation.Change
+		if op.Rollout != nil {
+			c, err = changeRollout(op, change, m.cfg.UnixMicros())
+		} else {
+			c, err = f(op, r.nodes, m.cfg.UnixMicros())
+		}
 		if err != nil || c.Nothing() {
 			return false, err
 		}
@@ -114,7 +120,7 @@ func (m *Manager) Change(ctx context.Context, id uint64, change clusterpb.Operat
 }
 
 // ChangeNode changes a node's record on behalf of an operator. Operations whose effect on the record it reverts are ended.
-func (m *Manager) ChangeNode(ctx context.Context, req *clusterpb.ChangeNodeRequest, status StatusFunc) (rec *metapb.NodeRecord, err error) {
+func (m *Manager) ChangeNode(ctx context.Context, req *clusterpb.ChangeNodeRequest) (rec *metapb.NodeRecord, err error) {
 	var state *cluster
 	err = m.change(ctx, func(r *records, t *systable.Txn) (bool, error) {
 		old, err := r.node(req.NodeId)
@@ -127,7 +133,7 @@ func (m *Manager) ChangeNode(ctx context.Context, req *clusterpb.ChangeNodeReque
 		}
 		if req.Change == clusterpb.NodeChange_NODE_CHANGE_REMOVE && rec != old {
 			if state == nil {
-				if state, err = m.survey(ctx, r, status); err != nil {
+				if state, err = m.survey(ctx, r); err != nil {
 					return false, err
 				}
 			}

@@ -51,7 +51,7 @@ func watchUntilEnd(t *testing.T, m *Manager, id uint64) (all []*metapb.Operation
 func TestNextLeaderContinuesOperation(t *testing.T) {
 	w := newWorld(t, 5, three...)
 	follower, first := w.manager(false), w.manager(true)
-	op, steps, err := follower.Begin(t.Context(), &metapb.Operation{Kind: decommission, Nodes: []uint64{3}}, false, w.status)
+	op, steps, err := follower.Begin(t.Context(), &metapb.Operation{Kind: decommission, Nodes: []uint64{3}}, false)
 	if err != nil || op.OpId != 1 || len(steps) != 3 || !strings.Contains(steps[1], "4 replicas") {
 		t.Fatalf("Begin: got %v, steps %q, error %v; want operation 1, and 3 steps of which the second moves 4 replicas", op, steps, err)
 	}
@@ -120,7 +120,7 @@ func TestScanPauseIgnoresWaiting(t *testing.T) {
 func TestStalledDrainReportsReason(t *testing.T) {
 	w := newWorld(t, 4, three...)
 	m := w.manager(true)
-	op, _, err := m.Begin(t.Context(), &metapb.Operation{Kind: drain, Nodes: []uint64{3}}, false, w.status)
+	op, _, err := m.Begin(t.Context(), &metapb.Operation{Kind: drain, Nodes: []uint64{3}}, false)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -162,7 +162,7 @@ func TestStalledDrainReportsReason(t *testing.T) {
 func TestRelocate(t *testing.T) {
 	w := newWorld(t, 5, three...)
 	m := w.manager(true)
-	_, steps, err := m.Begin(t.Context(), &metapb.Operation{Kind: relocate, RangeId: 100, Voters: []uint64{1, 2, 5}, Leader: 5}, false, w.status)
+	_, steps, err := m.Begin(t.Context(), &metapb.Operation{Kind: relocate, RangeId: 100, Voters: []uint64{1, 2, 5}, Leader: 5}, false)
 	if err != nil || !slices.Equal(steps, []string{"add a replica on n5", "remove the replica on n3", "transfer leadership to n5"}) {
 		t.Fatalf("Begin: got steps %q, error %v; want a new replica on n5, none on n3, and n5 as leader", steps, err)
 	}
@@ -181,7 +181,7 @@ func TestSecondRelocationRemembersRange(t *testing.T) {
 	m := w.manager(true)
 	begin := func(voters ...uint64) uint64 {
 		t.Helper()
-		op, _, err := m.Begin(t.Context(), &metapb.Operation{Kind: relocate, RangeId: 100, Voters: voters}, false, w.status)
+		op, _, err := m.Begin(t.Context(), &metapb.Operation{Kind: relocate, RangeId: 100, Voters: voters}, false)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -209,11 +209,11 @@ func TestSizesFromLeaders(t *testing.T) {
 	w := newWorld(t, 5, three...)
 	w.size = map[base.RangeID]uint64{1: 1 << 20, 2: 1 << 20, 3: 1 << 20, 100: 300 << 20, 101: 7 << 20}
 	m := w.manager(true)
-	_, steps, err := m.Begin(t.Context(), &metapb.Operation{Kind: decommission, Nodes: []uint64{3}}, true, w.status)
+	_, steps, err := m.Begin(t.Context(), &metapb.Operation{Kind: decommission, Nodes: []uint64{3}}, true)
 	if err != nil || !slices.Contains(steps, "move about 303 MiB in 4 replicas to other nodes") {
 		t.Errorf("decommission of n3: got steps %q, error %v; want one that moves 303 MiB in 4 replicas", steps, err)
 	}
-	if _, _, err = m.Begin(t.Context(), &metapb.Operation{Kind: relocate, RangeId: 100, Voters: []uint64{1, 4, 5}}, false, w.status); err != nil {
+	if _, _, err = m.Begin(t.Context(), &metapb.Operation{Kind: relocate, RangeId: 100, Voters: []uint64{1, 4, 5}}, false); err != nil {
 		t.Fatal(err)
 	}
 	m.stepAll()
@@ -234,7 +234,7 @@ func TestOneOfTwoConflictingOperationsIsRefused(t *testing.T) {
 		for i, k := range kinds {
 			m := w.manager(false)
 			wg.Go(func() {
-				_, _, errs[i] = m.Begin(t.Context(), &metapb.Operation{Kind: k, Nodes: []uint64{3}}, false, w.status)
+				_, _, errs[i] = m.Begin(t.Context(), &metapb.Operation{Kind: k, Nodes: []uint64{3}}, false)
 			})
 		}
 		wg.Wait()
@@ -254,7 +254,7 @@ func TestAmbiguousWriteIsNotRepeated(t *testing.T) {
 	w := newWorld(t, 5, three...)
 	m := w.manager(false)
 	w.vague = 1
-	op, _, err := m.Begin(t.Context(), &metapb.Operation{Kind: drain, Nodes: []uint64{3}}, false, w.status)
+	op, _, err := m.Begin(t.Context(), &metapb.Operation{Kind: drain, Nodes: []uint64{3}}, false)
 	if err != nil || op.OpId != 1 {
 		t.Fatalf("Begin: got %v, error %v; want operation 1", op, err)
 	}
@@ -270,7 +270,7 @@ func TestAmbiguousWriteIsNotRepeated(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.vague = 1
-	if set, _, err := m.SetPolicy(t.Context(), "", p, false, w.status); err != nil || set.Generation != 1 {
+	if set, _, err := m.SetPolicy(t.Context(), "", p, false); err != nil || set.Generation != 1 {
 		t.Errorf("SetPolicy: got %v, error %v; want generation 1", set, err)
 	}
 	if ops, err := m.List(t.Context(), true); err != nil || len(ops) != 1 {
@@ -281,7 +281,7 @@ func TestAmbiguousWriteIsNotRepeated(t *testing.T) {
 func TestImpossibleRequestsAreRefused(t *testing.T) {
 	w := newWorld(t, 4, three...)
 	m, ctx := w.manager(false), t.Context()
-	begin := func(op *metapb.Operation) error { _, _, err := m.Begin(ctx, op, false, w.status); return err }
+	begin := func(op *metapb.Operation) error { _, _, err := m.Begin(ctx, op, false); return err }
 	expectRefused(t, begin(nil), base.RefusedMalformed, "missing operation")
 	expectRefused(t, begin(&metapb.Operation{Kind: drain, Nodes: []uint64{9}}), base.RefusedUnknown, "nodes of this cluster: n1, n2, n3, n4")
 	expectRefused(t, begin(&metapb.Operation{Kind: relocate, RangeId: 7, Voters: []uint64{1}}), base.RefusedUnknown, "no range r7")
@@ -311,7 +311,7 @@ func TestRemoveNode(t *testing.T) {
 	w := newWorld(t, 4, three...)
 	m, ctx := w.manager(false), t.Context()
 	remove := func(id uint64, dry bool) error {
-		_, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{NodeId: id, Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE, DryRun: dry}, w.status)
+		_, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{NodeId: id, Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE, DryRun: dry})
 		return err
 	}
 	expectRefused(t, remove(9, false), base.RefusedUnknown, "unknown node n9")
@@ -353,7 +353,7 @@ func TestSafeToStop(t *testing.T) {
 	m, ctx := w.manager(false), t.Context()
 	safeToStop := func(hold time.Duration, nodes ...uint64) *clusterpb.SafeToStopResponse {
 		t.Helper()
-		resp, err := m.SafeToStop(ctx, nodes, hold, w.status)
+		resp, err := m.SafeToStop(ctx, nodes, hold)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -383,10 +383,10 @@ func TestSafeToStop(t *testing.T) {
 	if resp := safeToStop(0, 1); resp.Safe {
 		t.Errorf("n1 while n2 is down: got %v, want it unsafe", resp)
 	}
-	if _, err := m.SafeToStop(ctx, []uint64{1}, 48*time.Hour, w.status); true {
+	if _, err := m.SafeToStop(ctx, []uint64{1}, 48*time.Hour); true {
 		expectRefused(t, err, base.RefusedMalformed, "too long")
 	}
-	if _, err := m.SafeToStop(ctx, []uint64{9}, 0, w.status); true {
+	if _, err := m.SafeToStop(ctx, []uint64{9}, 0); true {
 		expectRefused(t, err, base.RefusedUnknown, "unknown node n9")
 	}
 }
@@ -401,7 +401,7 @@ func TestPolicies(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		_, warnings, err := m.SetPolicy(ctx, ks, p, false, w.status)
+		_, warnings, err := m.SetPolicy(ctx, ks, p, false)
 		return warnings, err
 	}
 	if warnings, err := set("", 0, "failed_after=2m", "constraints=+zone=z1:1"); err != nil || len(warnings) > 0 {
@@ -436,7 +436,7 @@ func TestOldOperationsAreDeleted(t *testing.T) {
 	w := newWorld(t, 5, three...)
 	m, ctx := w.manager(false), t.Context()
 	for i := range operationsKept + 5 {
-		op, _, err := m.Begin(ctx, &metapb.Operation{Kind: drain, Nodes: []uint64{5}}, false, w.status)
+		op, _, err := m.Begin(ctx, &metapb.Operation{Kind: drain, Nodes: []uint64{5}}, false)
 		if err != nil || op.OpId != uint64(i+1) {
 			t.Fatalf("Begin: got %v, error %v; want operation %d", op, err, i+1)
 		}
@@ -457,27 +457,27 @@ func TestDryRunWritesNothing(t *testing.T) {
 	writes := 0
 	w.onWrite = func() { writes++ }
 	for _, asked := range []*metapb.Operation{{Kind: drain, Nodes: []uint64{3}}, {Kind: decommission, Nodes: []uint64{3}}, {Kind: relocate, RangeId: 100, Voters: []uint64{1, 2}}} {
-		op, steps, err := m.Begin(ctx, asked, true, w.status)
+		op, steps, err := m.Begin(ctx, asked, true)
 		if err != nil || op.OpId != 0 || len(steps) == 0 {
 			t.Errorf("dry run of %s: got %v, steps %q, error %v; want steps and no operation id", asked.Kind, op, steps, err)
 		}
 	}
-	if rec, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{NodeId: 3, Change: clusterpb.NodeChange_NODE_CHANGE_CORDON, DryRun: true}, w.status); err != nil || !rec.Cordoned {
+	if rec, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{NodeId: 3, Change: clusterpb.NodeChange_NODE_CHANGE_CORDON, DryRun: true}); err != nil || !rec.Cordoned {
 		t.Errorf("dry run of a cordon: got %v, error %v; want a cordoned node", rec, err)
 	}
-	if p, _, err := m.SetPolicy(ctx, "", &metapb.PolicyRecord{Placement: &metapb.PlacementPolicy{Replicas: 5}}, true, w.status); err != nil || p.Generation != 1 {
+	if p, _, err := m.SetPolicy(ctx, "", &metapb.PolicyRecord{Placement: &metapb.PlacementPolicy{Replicas: 5}}, true); err != nil || p.Generation != 1 {
 		t.Errorf("dry run of a policy: got %v, error %v; want generation 1", p, err)
 	}
 	if writes != 0 {
 		t.Errorf("got %d writes, want 0", writes)
 	}
-	if _, _, err := m.Begin(ctx, &metapb.Operation{Kind: drain, Nodes: []uint64{3}}, false, w.status); err != nil {
+	if _, _, err := m.Begin(ctx, &metapb.Operation{Kind: drain, Nodes: []uint64{3}}, false); err != nil {
 		t.Fatal(err)
 	}
 	if op, err := m.Change(ctx, 1, clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, true); err != nil || op.State != metapb.OperationState_OPERATION_STATE_CANCELLED {
 		t.Errorf("dry run of a cancellation: got %v, error %v; want CANCELLED", op, err)
 	}
-	if again, _, err := m.Begin(ctx, &metapb.Operation{Kind: drain, Nodes: []uint64{3}}, true, w.status); err != nil || again.OpId != 1 || writes != 1 {
+	if again, _, err := m.Begin(ctx, &metapb.Operation{Kind: drain, Nodes: []uint64{3}}, true); err != nil || again.OpId != 1 || writes != 1 {
 		t.Errorf("dry run of an active operation: got %v, error %v, %d writes; want operation 1 and the one earlier write", again, err, writes)
 	}
 }
@@ -486,11 +486,11 @@ func TestDryRunWritesNothing(t *testing.T) {
 func TestUncordonReleasesNodeFromDrain(t *testing.T) {
 	w := newWorld(t, 5, three...)
 	m, ctx := w.manager(false), t.Context()
-	if _, _, err := m.Begin(ctx, &metapb.Operation{Kind: drain, Nodes: []uint64{3, 4}}, false, w.status); err != nil {
+	if _, _, err := m.Begin(ctx, &metapb.Operation{Kind: drain, Nodes: []uint64{3, 4}}, false); err != nil {
 		t.Fatal(err)
 	}
 	for _, id := range []uint64{3, 4} {
-		rec, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{NodeId: id, Change: clusterpb.NodeChange_NODE_CHANGE_UNCORDON}, w.status)
+		rec, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{NodeId: id, Change: clusterpb.NodeChange_NODE_CHANGE_UNCORDON})
 		op, opErr := m.Operation(ctx, 1)
 		last := id == 4
 		if err != nil || opErr != nil || rec.Draining || rec.Cordoned || operation.Active(op) == last || len(op.Nodes) != 1 {

@@ -57,7 +57,7 @@ func (m *Manager) Policy(ctx context.Context, keyspace string) (stored, effectiv
 
 // SetPolicy replaces a policy if its generation is still that of p. It rejects a policy that the present nodes cannot satisfy, and returns warnings for
 // one that they can satisfy only in part.
-func (m *Manager) SetPolicy(ctx context.Context, keyspace string, p *metapb.PolicyRecord, dryRun bool, status StatusFunc) (set *metapb.PolicyRecord, warnings []string, err error) {
+func (m *Manager) SetPolicy(ctx context.Context, keyspace string, p *metapb.PolicyRecord, dryRun bool) (set *metapb.PolicyRecord, warnings []string, err error) {
 	if p == nil {
 		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing policy"}
 	}
@@ -87,7 +87,7 @@ func (m *Manager) SetPolicy(ctx context.Context, keyspace string, p *metapb.Poli
 			return false, &base.Refused{For: base.RefusedChanged, Reason: fmt.Sprintf("the policy has changed: it is at generation %d, but the request is based on generation %d", old.Generation, p.Generation),
 				Instead: "check it with cairn policy show, and set it again"}
 		}
-		state, err := m.survey(ctx, r, status)
+		state, err := m.survey(ctx, r)
 		if err != nil {
 			return false, err
 		}

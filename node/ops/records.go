@@ -6,12 +6,15 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/systable"
 )
 
@@ -23,15 +26,20 @@ type records struct {
 	nodes    []*metapb.NodeRecord
 	revision map[string]int64 // by key
 	nodeKeys map[uint64][]byte
+
+	at        int64 // revision of `sys` at which all of them were read
+	documents []*metapb.Document
+	version   base.Version
+	policy    *metapb.ClusterPolicy
 }
 
 func (m *Manager) read(ctx context.Context) (*records, error) {
-	c := m.cfg.Cluster
-	counter, err := systable.Get(ctx, c, systable.OperationCounter()) // first, so that an operation started later causes a conflict
+	c := &systable.Snapshot{Reader: m.cfg.Cluster}
+	counter, err := systable.Get(ctx, c, systable.OperationCounter())
 	if err != nil {
 		return nil, err
 	}
-	r := &records{counter: counter.ModRevision, revision: make(map[string]int64), nodeKeys: make(map[uint64][]byte)}
+	r := &records{at: c.Revision, counter: counter.ModRevision, revision: make(map[string]int64), nodeKeys: make(map[uint64][]byte)}
 	if r.last, err = systable.Counter(counter, 1); err != nil {
 		return nil, err
 	}
@@ -58,7 +66,38 @@ func (m *Manager) read(ctx context.Context) (*records, error) {
 	for i, n := range r.nodes {
 		r.nodeKeys[n.NodeId] = kvs[i].Key
 	}
-	return r, nil
+	if r.documents, err = systable.Documents(ctx, c); err != nil {
+		return nil, err
+	}
+	version, err := systable.Get(ctx, c, systable.ClusterVersionKey())
+	if err != nil {
+		return nil, err
+	}
+	policies, err := systable.Policies(ctx, c)
+	r.version, r.policy = base.ClusterVersion(string(version.Value)), policy.Of(policies, 0).GetCluster()
+	return r, err
+}
+
+func (r *records) state() *rollout.State {
+	return &rollout.State{Revision: r.at, Version: r.version, Operations: r.ops, Nodes: r.nodes, Documents: r.documents,
+		FinalizeAfter: time.Duration(r.policy.GetFinalizeAfterMillis()) * time.Millisecond}
+}
+
+// unchanged makes a transaction conditional on all records of the state: none may have been written or added since they were read.
+func (r *records) unchanged(t *systable.Txn) {
+	t.NoneAfter(r.at, systable.ClusterVersionKey(), nil)
+	for _, span := range []func() (start, end []byte){systable.OperationSpan, systable.NodeSpan, systable.DocumentSpan} {
+		start, end := span()
+		t.NoneAfter(r.at, start, end)
+	}
+}
+
+// begin adds a new operation to a transaction.
+func (r *records) begin(t *systable.Txn, c operation.Change) {
+	t.At(systable.OperationCounter(), r.counter)
+	t.PutCounter(systable.OperationCounter(), c.Op.OpId)
+	r.add(t, c)
+	r.prune(t)
 }
 
 // add adds a change to a transaction, on the condition that its records have not changed since they were read.

@@ -40,8 +40,8 @@ type rangeState struct {
 
 // survey collects the state of the cluster. Healthy voters seem to be behind for a moment while a shard is handed over or a range moves, and in a large cluster
 // some always do. So a voter on a reachable node counts as behind only if it is in every sample for catchUpPatience.
-func (m *Manager) survey(ctx context.Context, r *records, status StatusFunc) (*cluster, error) {
-	c, err := m.sample(ctx, r, status)
+func (m *Manager) survey(ctx context.Context, r *records) (*cluster, error) {
+	c, err := m.sample(ctx, r)
 	for deadline := time.Now().Add(catchUpPatience); err == nil && c.catchingUp() && time.Now().Before(deadline); {
 		select {
 		case <-time.After(catchUpPoll):
@@ -49,7 +49,7 @@ func (m *Manager) survey(ctx context.Context, r *records, status StatusFunc) (*c
 			return nil, ctx.Err()
 		}
 		earlier := c
-		if c, err = m.sample(ctx, r, status); err == nil {
+		if c, err = m.sample(ctx, r); err == nil {
 			c.keepCaughtUp(earlier)
 		}
 	}
@@ -88,9 +88,9 @@ func (c *cluster) keepCaughtUp(earlier *cluster) {
 }
 
 // sample reads the index, and asks all nodes once.
-func (m *Manager) sample(ctx context.Context, r *records, status StatusFunc) (*cluster, error) {
+func (m *Manager) sample(ctx context.Context, r *records) (*cluster, error) {
 	c := &cluster{nodes: r.nodes, unreachable: map[uint64]string{}, health: map[uint64]*metapb.NodeHealth{}, names: map[base.KeyspaceID]string{},
-		held: operation.NodesOnHold(r.ops, m.cfg.UnixMicros())}
+		held: operation.NodesOnHold(r.ops)}
 	var err error
 	if c.stored, err = systable.Policies(ctx, m.cfg.Cluster); err != nil {
 		return nil, err
@@ -112,7 +112,7 @@ func (m *Manager) sample(ctx context.Context, r *records, status StatusFunc) (*c
 	for _, h := range health {
 		c.health[h.NodeId] = h
 	}
-	st := status(ctx)
+	st := m.cfg.Status(ctx)
 	var reachable []uint64
 	for _, n := range st.GetNodes() {
 		if n.Reachable {

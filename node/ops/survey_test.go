@@ -10,8 +10,8 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// handingOver returns a StatusFunc in whose n-th result the followers of the range which(n) have not caught up, as while a shard is handed over.
-func (w *world) handingOver(which func(n int) uint64) StatusFunc {
+// handingOver returns a status function in whose n-th result the followers of the range which(n) have not caught up, as while a shard is handed over.
+func (w *world) handingOver(which func(n int) uint64) func(context.Context) *clusterpb.StatusResponse {
 	n := 0
 	return func(ctx context.Context) *clusterpb.StatusResponse {
 		id := which(n)
@@ -28,17 +28,17 @@ func (w *world) handingOver(which func(n int) uint64) StatusFunc {
 
 // Requests are refused because of voters that stay behind, but not because some range or other is always being handed over.
 func TestChecksWaitForVotersToCatchUp(t *testing.T) {
-	begin := func(op *metapb.Operation) func(context.Context, *Manager, StatusFunc) error {
-		return func(ctx context.Context, m *Manager, status StatusFunc) error {
-			_, _, err := m.Begin(ctx, op, true, status)
+	begin := func(op *metapb.Operation) func(context.Context, *Manager) error {
+		return func(ctx context.Context, m *Manager) error {
+			_, _, err := m.Begin(ctx, op, true)
 			return err
 		}
 	}
-	for name, request := range map[string]func(context.Context, *Manager, StatusFunc) error{
+	for name, request := range map[string]func(context.Context, *Manager) error{
 		"decommission": begin(&metapb.Operation{Kind: decommission, Nodes: []uint64{2}}),
 		"move":         begin(&metapb.Operation{Kind: relocate, RangeId: 100, Voters: []uint64{1, 2, 5}}),
-		"safe-to-stop": func(ctx context.Context, m *Manager, status StatusFunc) error {
-			resp, err := m.SafeToStop(ctx, []uint64{2}, 0, status)
+		"safe-to-stop": func(ctx context.Context, m *Manager) error {
+			resp, err := m.SafeToStop(ctx, []uint64{2}, 0)
 			for _, f := range resp.GetFindings() {
 				err = errors.Join(err, errors.New(f.What))
 			}
@@ -49,10 +49,12 @@ func TestChecksWaitForVotersToCatchUp(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := newWorld(t, 5, three...)
 				m := w.manager(false)
-				if err := request(t.Context(), m, w.handingOver(func(n int) uint64 { return 100 + uint64(n%2) })); err != nil {
+				m.cfg.Status = w.handingOver(func(n int) uint64 { return 100 + uint64(n%2) })
+				if err := request(t.Context(), m); err != nil {
 					t.Errorf("r100 and r101 are handed over in turn: got %v, want no objection", err)
 				}
-				if request(t.Context(), m, w.handingOver(func(int) uint64 { return 100 })) == nil {
+				m.cfg.Status = w.handingOver(func(int) uint64 { return 100 })
+				if request(t.Context(), m) == nil {
 					t.Error("the followers of r100 stay behind: got no objection")
 				}
 			})
@@ -63,11 +65,12 @@ func TestChecksWaitForVotersToCatchUp(t *testing.T) {
 func TestNodeThatStopsDuringCheckCountsAsDown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t, 5, three...)
-		status := w.handingOver(func(n int) uint64 {
+		m := w.manager(false)
+		m.cfg.Status = w.handingOver(func(n int) uint64 {
 			w.down[4] = n > 0
 			return 100 + 2*uint64(n) // only r100, and only at first
 		})
-		if resp, err := w.manager(false).SafeToStop(t.Context(), []uint64{2}, 0, status); err != nil || len(resp.Findings) != 1 || resp.Findings[0].RangeId != 101 {
+		if resp, err := m.SafeToStop(t.Context(), []uint64{2}, 0); err != nil || len(resp.Findings) != 1 || resp.Findings[0].RangeId != 101 {
 			t.Errorf("got %v, error %v; want an objection because of r101, which has a voter on n4", resp, err)
 		}
 	})

@@ -98,7 +98,7 @@ func (w *world) Range(_ context.Context, ks base.KeyspaceID, req *pb.RangeReques
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	resp := &pb.RangeResponse{}
+	resp := &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: w.revision}}
 	for k, kv := range w.kvs[ks] {
 		all := string(req.RangeEnd) == "\x00"
 		if k == string(req.Key) || len(req.RangeEnd) > 0 && k >= string(req.Key) && (all || k < string(req.RangeEnd)) {
@@ -120,8 +120,13 @@ func (w *world) Write(_ context.Context, ks base.KeyspaceID, _ []byte, cmd *kvpb
 		return nil, err
 	}
 	for _, c := range txn.Compare {
-		if w.kvs[ks][string(c.Key)].GetModRevision() != c.GetModRevision() {
+		if c.Result == pb.Compare_EQUAL && w.kvs[ks][string(c.Key)].GetModRevision() != c.GetModRevision() {
 			return &pb.TxnResponse{}, nil
+		}
+		for k, kv := range w.kvs[ks] {
+			if c.Result == pb.Compare_LESS && kv.ModRevision >= c.GetModRevision() && (k == string(c.Key) || k > string(c.Key) && k < string(c.RangeEnd)) {
+				return &pb.TxnResponse{}, nil
+			}
 		}
 	}
 	w.revision++
@@ -179,7 +184,7 @@ func (w *world) Report(_ context.Context, node base.NodeID, req *rangepb.ReportR
 	return out, nil
 }
 
-// status is a StatusFunc.
+// status is Config.Status.
 func (w *world) status(context.Context) *clusterpb.StatusResponse {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -244,7 +249,8 @@ func (w *world) unixMicros() int64 {
 
 // manager returns the manager of a node that leads sys or does not. Only on the leader does it drive operations.
 func (w *world) manager(leads bool) *Manager {
-	m := New(Config{Node: 1, Cluster: w, Store: localStore{w, leads}, UnixMicros: w.unixMicros})
+	m := New(Config{Node: 1, Cluster: w, Store: localStore{w, leads}, UnixMicros: w.unixMicros, Status: w.status, Settle: time.Millisecond,
+		Targets: func() *metapb.Targets { return nil }})
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.managers = append(w.managers, m)

@@ -22,9 +22,8 @@ import (
 
 // Config configures a Placement.
 type Config struct {
-	Node       base.NodeID
-	UnixMicros func() int64 // wall clock
-	Logger     *slog.Logger
+	Node   base.NodeID
+	Logger *slog.Logger
 }
 
 // Members is what a Placement needs to know of the nodes. membership.Members implements it.

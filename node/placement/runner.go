@@ -140,7 +140,7 @@ func (r *runner) refresh() error {
 		stored := r.p.stored
 		r.p.mu.Unlock()
 		r.scheduler.SetPolicies(stored.policies)
-		r.scheduler.SetOperations(stored.operations, r.p.cfg.UnixMicros())
+		r.scheduler.SetOperations(stored.operations)
 	}
 	// Node health is also refreshed periodically: its changes are not signaled, and the load changes all the time.
 	if now := r.p.store.Now(); nodes || now.Sub(r.nodesSetAt) >= liveness.HeartbeatInterval {

@@ -83,6 +83,7 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	mux := http.NewServeMux()
 	mux.Handle("/v3/", overWebSocket(gateway))
 	mux.HandleFunc("/version", get(cfg.version))
+	mux.HandleFunc("GET /config/{name}", cfg.config)
 	mux.Handle("/metrics", cfg.Metrics)
 	k := &checker{cfg: &cfg}
 	mux.HandleFunc("/health", get(h.health(k)))

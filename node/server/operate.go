@@ -27,7 +27,7 @@ func (s *clusterService) status(ctx context.Context) *clusterpb.StatusResponse {
 // StartOperation starts an operation.
 func (s *clusterService) StartOperation(ctx context.Context, req *clusterpb.StartOperationRequest) (*clusterpb.StartOperationResponse, error) {
 	m := s.cfg.node().Operations
-	op, steps, err := m.Begin(ctx, req.Operation, req.DryRun, s.status)
+	op, steps, err := m.Begin(ctx, req.Operation, req.DryRun)
 	return &clusterpb.StartOperationResponse{Operation: op, Steps: steps}, err
 }
 
@@ -80,7 +80,7 @@ func (s *clusterService) WatchOperation(req *clusterpb.WatchOperationRequest, ou
 // ChangeNode changes a node's record on behalf of an operator.
 func (s *clusterService) ChangeNode(ctx context.Context, req *clusterpb.ChangeNodeRequest) (*clusterpb.ChangeNodeResponse, error) {
 	m := s.cfg.node().Operations
-	rec, err := m.ChangeNode(ctx, req, s.status)
+	rec, err := m.ChangeNode(ctx, req)
 	return &clusterpb.ChangeNodeResponse{Record: rec}, err
 }
 
@@ -94,14 +94,14 @@ func (s *clusterService) GetPolicy(ctx context.Context, req *clusterpb.GetPolicy
 // SetPolicy replaces a policy.
 func (s *clusterService) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest) (*clusterpb.SetPolicyResponse, error) {
 	m := s.cfg.node().Operations
-	p, warnings, err := m.SetPolicy(ctx, req.Keyspace, req.Policy, req.DryRun, s.status)
+	p, warnings, err := m.SetPolicy(ctx, req.Keyspace, req.Policy, req.DryRun)
 	return &clusterpb.SetPolicyResponse{Policy: p, Warnings: warnings}, err
 }
 
 // SafeToStop reports whether nodes can be stopped at the same time.
 func (s *clusterService) SafeToStop(ctx context.Context, req *clusterpb.SafeToStopRequest) (*clusterpb.SafeToStopResponse, error) {
 	m := s.cfg.node().Operations
-	return m.SafeToStop(ctx, req.NodeIds, time.Duration(min(req.HoldMicros, maxHoldMicros))*time.Microsecond, s.status)
+	return m.SafeToStop(ctx, req.NodeIds, time.Duration(min(req.HoldMicros, maxHoldMicros))*time.Microsecond)
 }
 
 // maxHoldMicros prevents overflows. Holds that are too long are rejected by the manager.

@@ -36,6 +36,7 @@ type Parts struct {
 	Store       Store
 	Shards      Shards
 	Events      *events.Log
+	Delivery    Delivery
 }
 
 // Router brings requests to the ranges that serve them. router.Router implements it.
@@ -116,6 +117,12 @@ type Store interface {
 type Shards interface {
 	Inspect(context.Context, *clusterpb.ListShardsRequest) ([]*clusterpb.AgentStatus, []*clusterpb.ShardStatus)
 	Copying() []*clusterpb.ShardCopying
+}
+
+// Delivery has the settings of this node. delivery.Delivery implements it.
+type Delivery interface {
+	Report() *metapb.NodeReport
+	Watch(ctx context.Context, document, group string, send func(*clusterpb.WatchConfigResponse) error) error
 }
 
 // Bootstrap is what a node serves before it is a member. membership.Joiner implements it, together with the node.

@@ -4,6 +4,7 @@ package server
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -144,6 +145,11 @@ func (s *Server) register() {
 func (s *Server) Provide(p Parts) {
 	s.cfg.parts.Store(&p)
 	close(s.cfg.provided)
+}
+
+// Status returns the status of all nodes and ranges. Call it only after Provide.
+func (s *Server) Status(ctx context.Context) *clusterpb.StatusResponse {
+	return s.cfg.collect(ctx, true)
 }
 
 // AlsoServeHTTP serves HTTP on the listeners of the gRPC server. live returns an error if the process itself is unhealthy.

@@ -31,6 +31,9 @@ type agent struct {
 	client  agentpb.AgentClient
 	session atomic.Pointer[session] // nil while detached
 	flush   chan chan struct{}      // requests a Lend; the channel is closed after the answer
+
+	configuring sync.Mutex
+	config      *agentpb.Config // of the last call of Configure
 }
 
 // session lasts from an Attach until a Lend or the Watch fails.
@@ -99,7 +102,7 @@ func (a *agent) attach(s *Shards) (*session, error) {
 	sent := uint64(store.Now())
 	resp, err := a.client.Attach(s.ctx, &agentpb.AttachRequest{
 		NodeId: uint64(s.cfg.Node), Session: sent, Group: a.group.Name, Versions: []uint32{agentwire.Version},
-		Features: []string{agentwire.FeatureThrottle, agentwire.FeatureSupervise},
+		Features: []string{agentwire.FeatureThrottle, agentwire.FeatureSupervise, agentwire.FeatureConfigure},
 	})
 	switch {
 	case err != nil:
@@ -117,7 +120,7 @@ func (a *agent) serve(s *Shards, current *session) error {
 	ctx, end := context.WithCancelCause(s.ctx)
 	current.ctx = ctx
 	a.lender.OnAttached()
-	a.session.Store(current)
+	a.publish(s, current)
 	s.cfg.Logger.Info("storage agent attached", "group", a.group.Name)
 	s.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_AGENT_ATTACHED, Group: a.group.Name, Message: a.group.Socket})
 	s.wakeGroup(a.group, false)

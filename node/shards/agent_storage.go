@@ -111,7 +111,7 @@ func (a *agent) lacks(feature string) bool {
 
 // inSession makes a call in the current session, and cancels it when the session ends.
 func (a *agent) inSession(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
-	if method == agentpb.Agent_Attach_FullMethodName {
+	if method == agentpb.Agent_Attach_FullMethodName || slices.Contains(opts, grpc.CallOption(beforeSession{})) {
 		return invoke(ctx, method, req, resp, conn, opts...)
 	}
 	s := a.session.Load()

@@ -32,6 +32,7 @@ type monitor struct {
 	stale   map[shard.ID]bool // copies to read
 	copying map[shard.ID]bool // copies that send or receive existing data
 	paused  string            // reason why copying is paused
+	latency time.Duration     // of the last second
 }
 
 func newMonitor(s *Shards, g *Group) *monitor {
@@ -116,7 +117,7 @@ func (m *monitor) pace(inUse, copying bool) {
 	policy := m.s.policy.Load()
 	reason := m.pacer.Observe(latency, copying, policy)
 	m.mu.Lock()
-	m.paused = reason
+	m.paused, m.latency = reason, latency
 	m.mu.Unlock()
 	limit := int64(cmp.Or(policy.GetSnapshotBytesPerSecond(), base.SnapshotBytesPerSecond))
 	if reason != "" {

@@ -10,6 +10,7 @@
 //	monitor.go   reads the status of a storage, and paces its copying
 //	status.go    answers for node/ranges and node/placement
 //	inspect.go   answers for operators
+//	configure.go settings and health, for node/delivery
 //	agent.go     a storage in another process
 package shards
 
@@ -45,6 +46,8 @@ type Group struct {
 	Storage  shard.Storage
 	// Socket is the Unix socket of another process with the storage (agent.Serve). Only one of Storage and Socket is set.
 	Socket string
+	// Document is the configuration document for a storage that is shard.Configurable. Default: Name.
+	Document string
 }
 
 // CheckGroups returns the errors of a configuration.
@@ -82,15 +85,16 @@ type Observer interface {
 // Shards runs the copies of shards on this node. It is safe for concurrent use. The methods that report changes do not block.
 type Shards struct {
 	nodepb.UnimplementedShardsServer
-	cfg       Config
-	store     *store.Store
-	router    *router.Router
-	nodes     router.Nodes
-	observer  Observer
-	monitors  map[*Group]*monitor // immutable
-	handOvers *semaphore.Weighted
-	policy    atomic.Pointer[metapb.ClusterPolicy]
-	bytes     atomic.Int64 // of all copies
+	cfg        Config
+	store      *store.Store
+	router     *router.Router
+	nodes      router.Nodes
+	observer   Observer
+	configured <-chan struct{}     // see LeadAfter
+	monitors   map[*Group]*monitor // immutable
+	handOvers  *semaphore.Weighted
+	policy     atomic.Pointer[metapb.ClusterPolicy]
+	bytes      atomic.Int64 // of all copies
 
 	ctx    context.Context
 	cancel context.CancelFunc

@@ -103,6 +103,7 @@ func (s *Shards) AddLoad(l *metapb.NodeLoad) {
 	for _, m := range s.monitors {
 		m.mu.Lock()
 		l.CopyingPaused = cmp.Or(l.CopyingPaused, m.paused)
+		l.HasDatabase, l.DatabaseMicros = true, max(l.DatabaseMicros, m.latency.Microseconds())
 		m.mu.Unlock()
 	}
 }

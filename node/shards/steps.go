@@ -101,6 +101,9 @@ func (s *Shards) callFollow(ctx context.Context, c *localCopy, f leadership.Fact
 // lead opens the copy for clients. If the storage fails, the epoch ends, and another copy gets the chance to lead.
 func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) error {
 	goal, err := s.goal(c, f)
+	if err == nil {
+		err = s.awaitSettings(ctx, c.group)
+	}
 	if err != nil {
 		return err
 	}

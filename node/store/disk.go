@@ -1,6 +1,7 @@
 package store
 
 import (
+	"fmt"
 	"sync"
 
 	"google.golang.org/protobuf/proto"
@@ -63,10 +64,31 @@ func (d *Disk) setIdentity(id *metapb.StoreIdentity) {
 
 // SetEpoch replaces the epoch of the node's record.
 func (d *Disk) SetEpoch(epoch uint64) error {
+	return d.update(func(id *metapb.StoreIdentity) { id.Epoch = epoch })
+}
+
+// SetClusterVersion records the finalized version, unless the store has a later one. Older binaries refuse the store from then on.
+func (d *Disk) SetClusterVersion(v base.Version) error {
+	if !base.ClusterVersion(d.Identity().ClusterVersion).Less(v) {
+		return nil
+	}
+	return d.update(func(id *metapb.StoreIdentity) { id.ClusterVersion, id.Format = v.String(), FormatVersion })
+}
+
+// CheckRelease returns an error if a binary is older than the finalized version that the store has recorded.
+func (d *Disk) CheckRelease(release string) error {
+	finalized := base.ClusterVersion(d.Identity().ClusterVersion)
+	if v, err := base.ParseRelease(release); err == nil && v.Less(finalized) {
+		return fmt.Errorf("%w (its cluster was finalized at version %s, and this binary is %s)", engine.ErrNewerFormat, finalized, release)
+	}
+	return nil
+}
+
+func (d *Disk) update(f func(*metapb.StoreIdentity)) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	id := proto.CloneOf(d.identity)
-	id.Epoch = epoch
+	f(id)
 	if err := WriteIdentity(d.Engine, id); err != nil {
 		return err
 	}

@@ -15,8 +15,13 @@ import (
 	"github.com/cairndb/cairn/meta/lineage"
 )
 
-// FormatVersion is the version of the store's layout. Stores with a newer format are rejected.
-const FormatVersion = 1
+// A store starts with the layout firstFormat, and gets a newer one only when the cluster version allows that (Disk.SetClusterVersion). So the previous binary can
+// open it until the upgrade is finalized. Stores with a newer format than FormatVersion are rejected.
+const (
+	firstFormat = 1
+	// FormatVersion adds StoreIdentity.cluster_version, which binaries of version 0.1 would ignore.
+	FormatVersion = 2
+)
 
 // ReadIdentity returns the stored identity, or nil if there is none.
 func ReadIdentity(r engine.Reader) (*metapb.StoreIdentity, error) {
@@ -48,7 +53,7 @@ func OpenIdentity(eng engine.Engine) (*metapb.StoreIdentity, *metapb.Lineage, er
 	if !known {
 		id.StoreUuid = make([]byte, 16)
 		rand.Read(id.StoreUuid) // never fails: crypto/rand
-		id.Format = FormatVersion
+		id.Format = firstFormat
 		if err := setProto(b, keys.StoreIdentity(), id); err != nil {
 			return nil, nil, err
 		}

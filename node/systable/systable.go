@@ -94,6 +94,22 @@ func (s serializable) Range(ctx context.Context, ks base.KeyspaceID, req *pb.Ran
 	return s.Reader.Range(ctx, ks, req)
 }
 
+// Snapshot is a Reader that makes all reads at the revision of its first one. It is not safe for concurrent use.
+type Snapshot struct {
+	Reader
+	Revision int64
+}
+
+// Range implements Reader.
+func (s *Snapshot) Range(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+	req.Revision = s.Revision
+	resp, err := s.Reader.Range(ctx, ks, req)
+	if s.Revision == 0 {
+		s.Revision = resp.GetHeader().GetRevision()
+	}
+	return resp, err
+}
+
 // Txn is a transaction on records of `sys`.
 type Txn struct {
 	txn pb.TxnRequest
@@ -104,6 +120,12 @@ type Txn struct {
 func (t *Txn) At(key []byte, revision int64) {
 	t.txn.Compare = append(t.txn.Compare, &pb.Compare{Key: key, Target: pb.Compare_MOD, Result: pb.Compare_EQUAL,
 		TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}})
+}
+
+// NoneAfter makes the transaction conditional: no record in [start, end) may have been written after revision. A nil end selects the record at start.
+func (t *Txn) NoneAfter(revision int64, start, end []byte) {
+	t.txn.Compare = append(t.txn.Compare, &pb.Compare{Key: start, RangeEnd: end, Target: pb.Compare_MOD, Result: pb.Compare_LESS,
+		TargetUnion: &pb.Compare_ModRevision{ModRevision: revision + 1}})
 }
 
 // Put writes a value.

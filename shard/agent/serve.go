@@ -99,6 +99,9 @@ func (a *server) Attach(_ context.Context, req *agentpb.AttachRequest) (*agentpb
 	if _, ok := a.storage.(shard.Supervisor); ok && slices.Contains(req.Features, agentwire.FeatureSupervise) {
 		resp.Features = append(resp.Features, agentwire.FeatureSupervise)
 	}
+	if _, ok := a.storage.(shard.Configurable); ok && slices.Contains(req.Features, agentwire.FeatureConfigure) {
+		resp.Features = append(resp.Features, agentwire.FeatureConfigure)
+	}
 	return resp, nil
 }
 

@@ -2,6 +2,7 @@ package agent
 
 import (
 	"context"
+	"errors"
 	"sync/atomic"
 
 	"google.golang.org/grpc/codes"
@@ -118,4 +119,27 @@ func (a *server) decode(m *agentpb.Copy) shard.Copy {
 		}
 	}
 	return c
+}
+
+// Configure implements agentpb.AgentServer.
+func (a *server) Configure(ctx context.Context, req *agentpb.ConfigureRequest) (*agentpb.ConfigureResponse, error) {
+	c, ok := a.storage.(shard.Configurable)
+	if !ok {
+		return a.UnimplementedAgentServer.Configure(ctx, req)
+	}
+	err := c.Configure(ctx, agentwire.DecodeConfig(req.Config))
+	if errors.Is(err, shard.ErrBusy) {
+		return nil, status.Error(codes.Unavailable, err.Error())
+	}
+	return &agentpb.ConfigureResponse{}, err
+}
+
+// Verify implements agentpb.AgentServer.
+func (a *server) Verify(ctx context.Context, req *agentpb.VerifyRequest) (*agentpb.VerifyResponse, error) {
+	c, ok := a.storage.(shard.Configurable)
+	if !ok {
+		return a.UnimplementedAgentServer.Verify(ctx, req)
+	}
+	v, err := c.Verify(ctx, agentwire.DecodeConfig(req.Config))
+	return &agentpb.VerifyResponse{Differences: v.Differences, Features: v.Features, Problem: v.Problem, Requests: v.Requests, Errors: v.Errors}, err
 }

@@ -1,0 +1,164 @@
+package rollout
+
+import (
+	"cmp"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/operation"
+)
+
+// Start returns the record that begins a rollout with a new id, or the same rollout if it is already active. For a document, the caller has checked the version,
+// and has set Features and Exempt. Errors are *base.Refused.
+func Start(asked *metapb.Rollout, id uint64, s *State, nowMicros int64) (*metapb.Operation, error) {
+	if err := s.Require(base.VersionRollouts); err != nil {
+		return nil, err
+	}
+	r := &metapb.Rollout{Kind: asked.Kind, Policy: WithDefaults(asked.Policy), Reason: asked.Reason}
+	var err error
+	switch r.Kind {
+	case config:
+		r.Document, r.From, r.To, r.TtlMillis = asked.Document, s.Document(asked.Document).GetStable(), asked.To, asked.TtlMillis
+		r.Features, r.Exempt = asked.Features, union(asked.Exempt, nil)
+	case restart, upgrade:
+		if r.Kind == upgrade {
+			r.Binary = asked.Binary
+		}
+		r.Scope, err = s.requested(asked.Scope)
+	default:
+		err = malformed(fmt.Errorf("unknown kind of rollout: %d", r.Kind))
+	}
+	if err = cmp.Or(err, malformed(checkPolicy(r))); err != nil {
+		return nil, err
+	}
+	for _, other := range s.Rollouts() {
+		switch o := other.Rollout; {
+		case o.Document != r.Document: // restarts and upgrades have none, and exclude each other
+		case o.Kind == r.Kind && r.Kind != restart && o.To == r.To && o.Binary == r.Binary && !o.Reverting:
+			return other, nil
+		default:
+			return nil, refuse(fmt.Sprintf("operation %d (%s) is active", other.OpId, operation.Describe(other)),
+				fmt.Sprintf("wait for it (cairn op watch %d), or roll it back (cairn op cancel %[1]d)", other.OpId))
+		}
+	}
+	if err := s.checkGoal(r); err != nil {
+		return nil, err
+	}
+	total := uint64(len(s.scope(r)))
+	return &metapb.Operation{OpId: id, Generation: 1, Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, State: running, Rollout: r,
+		CreatedUnixMicros: nowMicros, ChangedUnixMicros: nowMicros, Total: total, Left: total}, nil
+}
+
+// requested returns the given nodes, which must be members, or all.
+func (s *State) requested(ids []uint64) ([]uint64, error) {
+	all := s.scope(&metapb.Rollout{Kind: config})
+	if len(ids) == 0 {
+		return all, nil
+	}
+	if gone := without(ids, all); len(gone) > 0 {
+		return nil, &base.Refused{For: base.RefusedUnknown, Reason: "not in the cluster: " + operation.FormatNodes(gone), Instead: "choose among " + operation.FormatNodes(all)}
+	}
+	return union(ids, nil), nil
+}
+
+// checkGoal refuses a rollout that cannot or need not happen. It leaves the nodes that already run the binary out of an upgrade.
+func (s *State) checkGoal(r *metapb.Rollout) error {
+	switch r.Kind {
+	case config:
+		if r.To == r.From {
+			return refuse(fmt.Sprintf("%s v%d is already the stable version", r.Document, r.To), "see which nodes have it with cairn config status "+r.Document)
+		}
+	case upgrade:
+		if err := s.Version.Admit(r.Binary); err != nil {
+			return refuse(err.Error(), "")
+		}
+		r.Scope = filter(r.Scope, func(id uint64) bool { return s.member(id).Version != r.Binary })
+		if len(r.Scope) == 0 {
+			return refuse("the nodes already run "+r.Binary, "see cairn upgrade status")
+		}
+		r.Former = map[uint64]string{}
+		for _, id := range r.Scope {
+			r.Former[id] = s.member(id).Version
+		}
+	}
+	return nil
+}
+
+// Cancel makes a rollout return its nodes to what they had. It ends only after that. Like Pause and Resume, it returns nil if there is nothing to change.
+func Cancel(op *metapb.Operation, nowMicros int64) *metapb.Operation {
+	if op.Rollout.Reverting {
+		return Resume(op, nowMicros)
+	}
+	return operation.Changed(op, nowMicros, revert)
+}
+
+// Pause stops a rollout until Resume. Nodes that already have their target stay reserved, because no gate has passed them.
+func Pause(op *metapb.Operation, nowMicros int64) *metapb.Operation {
+	if op.State == paused {
+		return nil
+	}
+	return operation.Changed(op, nowMicros, func(op *metapb.Operation) {
+		if op.State = paused; op.Rollout.Phase == reserved && !op.Rollout.Reverting {
+			release(op)
+		}
+	})
+}
+
+// Resume continues a paused rollout. A batch that had failed is judged again.
+func Resume(op *metapb.Operation, nowMicros int64) *metapb.Operation {
+	if op.State == running {
+		return nil
+	}
+	return operation.Changed(op, nowMicros, func(op *metapb.Operation) {
+		if op.State = running; !op.Rollout.Reverting && op.Rollout.Failure != "" {
+			op.Rollout.Failure = ""
+			for _, b := range op.Rollout.Batch {
+				if op.Rollout.Kind == config || op.Rollout.Phase == baking {
+					b.Incarnation = 0 // restarts up to now are forgiven, and none is due
+				}
+			}
+			op.Rollout.Phase = min(op.Rollout.Phase, applying)
+		}
+	})
+}
+
+// revert turns a rollout around. A batch that has the target keeps its reservation, so that no other failure domain is touched beside it.
+func revert(op *metapb.Operation) {
+	r := op.Rollout
+	op.State, r.Reverting, r.Stage = running, true, "rollback"
+	switch {
+	case r.Phase == noBatch || r.Phase == reserved:
+		release(op)
+	case r.Kind == upgrade && r.Phase == baking: // replicas may be moving to it
+		r.Phase, r.Passed = reserved, union(r.Passed, op.Nodes)
+	default:
+		r.Phase, r.Passed = applying, union(r.Passed, op.Nodes)
+	}
+}
+
+func release(op *metapb.Operation) { op.Nodes, op.Rollout.Batch, op.Rollout.Phase = nil, nil, noBatch }
+
+// complete returns a document after a successful rollout.
+func complete(d *metapb.Document, r *metapb.Rollout) *metapb.Document {
+	d = proto.CloneOf(d)
+	if d.TtlMillis == 0 { // a temporary version is nothing to return to
+		d.Previous = d.Stable
+	}
+	d.Stable, d.TtlMillis, d.Policy = r.To, r.TtlMillis, r.Policy
+	d.Features = union(d.Features, r.Features)
+	return d
+}
+
+func refuse(reason, instead string) error {
+	return &base.Refused{For: base.RefusedState, Reason: reason, Instead: instead}
+}
+
+func malformed(err error) error {
+	if err == nil {
+		return nil
+	}
+	return &base.Refused{For: base.RefusedMalformed, Reason: err.Error()}
+}

@@ -1,0 +1,40 @@
+package rollout
+
+import (
+	"fmt"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/operation"
+)
+
+// Require returns a *base.Refused unless the cluster version has reached a gate.
+func (s *State) Require(gate base.Version) error {
+	if s.Version.Less(gate) {
+		return refuse(fmt.Sprintf("this needs cluster version %s, and the cluster has %s", gate, s.Version), "upgrade all nodes, then run cairn upgrade finalize")
+	}
+	return nil
+}
+
+// Finalize returns the version that all members run. It goes by their records, so nodes that are down count with the binary that they announced last. Store
+// the result like a Change. Errors are *base.Refused.
+func Finalize(s *State) (base.Version, error) {
+	for _, op := range s.Rollouts() {
+		if op.Rollout.Kind == upgrade {
+			return s.Version, refuse(fmt.Sprintf("operation %d (%s) is active, and may still roll back", op.OpId, operation.Describe(op)),
+				fmt.Sprintf("wait for it: cairn op watch %d", op.OpId))
+		}
+	}
+	newest := s.Version
+	for _, n := range s.Members() {
+		if v, err := base.ParseRelease(n.Version); err == nil && newest.Less(v) {
+			newest = v
+		}
+	}
+	for _, n := range s.Members() {
+		if v, _ := base.ParseRelease(n.Version); v != newest {
+			return s.Version, refuse(fmt.Sprintf("%s last ran %s", base.NodeID(n.NodeId), n.Version),
+				fmt.Sprintf("start it with %s, or if it is lost, run cairn node rm %s", newest, base.NodeID(n.NodeId)))
+		}
+	}
+	return newest, nil
+}

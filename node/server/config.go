@@ -1,0 +1,63 @@
+package server
+
+import (
+	"context"
+	"encoding/json"
+	"net/http"
+	"strconv"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/status"
+
+	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+)
+
+// SetConfig stores a new version of a document.
+func (s *clusterService) SetConfig(ctx context.Context, req *clusterpb.SetConfigRequest) (*clusterpb.SetConfigResponse, error) {
+	return s.cfg.node().Operations.SetConfig(ctx, req)
+}
+
+// GetConfig returns a version of a document.
+func (s *clusterService) GetConfig(ctx context.Context, req *clusterpb.GetConfigRequest) (*clusterpb.GetConfigResponse, error) {
+	return s.cfg.node().Operations.GetConfig(ctx, req)
+}
+
+// ListConfigs lists the documents, or the versions of one.
+func (s *clusterService) ListConfigs(ctx context.Context, req *clusterpb.ListConfigsRequest) (*clusterpb.ListConfigsResponse, error) {
+	return s.cfg.node().Operations.ListConfigs(ctx, req)
+}
+
+// WatchConfig streams the settings of this node.
+func (s *clusterService) WatchConfig(req *clusterpb.WatchConfigRequest, out grpc.ServerStreamingServer[clusterpb.WatchConfigResponse]) error {
+	return s.cfg.node().Delivery.Watch(out.Context(), req.Name, req.Group, out.Send)
+}
+
+// GetClusterVersion returns the finalized version.
+func (s *clusterService) GetClusterVersion(ctx context.Context, _ *clusterpb.GetClusterVersionRequest) (*clusterpb.GetClusterVersionResponse, error) {
+	v, err := s.cfg.node().Operations.ClusterVersion(ctx)
+	return &clusterpb.GetClusterVersionResponse{Version: v.String()}, err
+}
+
+// FinalizeUpgrade raises the cluster version.
+func (s *clusterService) FinalizeUpgrade(ctx context.Context, req *clusterpb.FinalizeUpgradeRequest) (*clusterpb.FinalizeUpgradeResponse, error) {
+	previous, v, err := s.cfg.node().Operations.Finalize(ctx, req.DryRun)
+	return &clusterpb.FinalizeUpgradeResponse{Previous: previous.String(), Version: v.String()}, err
+}
+
+// config serves GET /config/NAME?group=GROUP&not=VERSION: the settings of this node as JSON. With not, the response waits until the version is another one.
+func (c *HTTPConfig) config(w http.ResponseWriter, r *http.Request) {
+	ctx, cancel := context.WithCancel(r.Context())
+	defer cancel()
+	stream, err := clusterpb.NewClusterClient(c.Conn).WatchConfig(ctx, &clusterpb.WatchConfigRequest{Name: r.PathValue("name"), Group: r.FormValue("group")})
+	for err == nil {
+		var resp *clusterpb.WatchConfigResponse
+		if resp, err = stream.Recv(); err == nil && strconv.FormatUint(resp.Version, 10) != r.FormValue("not") {
+			w.Header().Set("Content-Type", "application/json")
+			writeJSON(w, map[string]any{"version": resp.Version, "settings": json.RawMessage(resp.Settings), "features": append([]string{}, resp.Features...)})
+			return
+		}
+	}
+	http.Error(w, status.Convert(err).Message(), runtime.HTTPStatusFromCode(status.Code(err)))
+}

@@ -1,0 +1,106 @@
+package shards
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Configurable returns the groups whose storage may take settings.
+func (s *Shards) Configurable() (groups []Group) {
+	for _, g := range s.cfg.Groups {
+		if _, ok := g.Storage.(shard.Configurable); ok {
+			groups = append(groups, g)
+		}
+	}
+	return groups
+}
+
+// LeadAfter keeps the copies of configurable storages from leading until a channel is closed. Call it before Start.
+func (s *Shards) LeadAfter(configured <-chan struct{}) { s.configured = configured }
+
+func (s *Shards) awaitSettings(ctx context.Context, g *Group) error {
+	if _, ok := g.Storage.(shard.Configurable); !ok || s.configured == nil {
+		return nil
+	}
+	if a, ok := g.Storage.(*agent); ok && a.lacks(agentwire.FeatureConfigure) {
+		return nil
+	}
+	select {
+	case <-s.configured:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// Problem returns why a storage of this node is not healthy, or "".
+func (s *Shards) Problem() (problem string) {
+	for _, g := range s.cfg.Groups {
+		if a, ok := g.Storage.(*agent); ok && a.session.Load() == nil {
+			return fmt.Sprintf("the storage agent of %s is not attached", g.Name)
+		}
+	}
+	for _, c := range s.all() {
+		if failure := s.latestStatus(c.id).Failure; failure != "" {
+			problem = max(problem, fmt.Sprintf("%s: %s", c.name, failure)) // the same one each time
+		}
+	}
+	return problem
+}
+
+// Configure implements shard.Configurable. An agent that is not attached gets the settings when it attaches.
+func (a *agent) Configure(ctx context.Context, c shard.Config) error {
+	a.configuring.Lock()
+	defer a.configuring.Unlock()
+	if a.config = agentwire.EncodeConfig(c); a.lacks(agentwire.FeatureConfigure) {
+		return errors.ErrUnsupported
+	}
+	session := a.session.Load()
+	_, err := a.client.Configure(ctx, &agentpb.ConfigureRequest{Config: a.config})
+	switch {
+	case err == nil:
+		return nil
+	case session == nil || session.ctx.Err() != nil || status.Code(err) == codes.Unavailable:
+		return fmt.Errorf("%w: %s", shard.ErrBusy, reasonOf(err))
+	}
+	return errors.New(reasonOf(err))
+}
+
+// Verify implements shard.Configurable.
+func (a *agent) Verify(ctx context.Context, c shard.Config) (shard.Verification, error) {
+	if a.lacks(agentwire.FeatureConfigure) {
+		return shard.Verification{}, errors.ErrUnsupported
+	}
+	resp, err := a.client.Verify(ctx, &agentpb.VerifyRequest{Config: agentwire.EncodeConfig(c)})
+	if err != nil {
+		return shard.Verification{}, errors.New(reasonOf(err))
+	}
+	return shard.Verification{Differences: resp.Differences, Features: resp.Features, Problem: resp.Problem, Requests: resp.Requests, Errors: resp.Errors}, nil
+}
+
+// publish makes a new session the current one, and gives the agent its settings again, because it may have restarted. Copies do not lead meanwhile.
+func (a *agent) publish(s *Shards, current *session) {
+	a.configuring.Lock()
+	defer a.configuring.Unlock()
+	if a.config != nil && slices.Contains(current.features, agentwire.FeatureConfigure) {
+		ctx, cancel := context.WithTimeout(current.outgoing(current.ctx), reconfigureTimeout)
+		defer cancel()
+		if _, err := a.client.Configure(ctx, &agentpb.ConfigureRequest{Config: a.config}, beforeSession{}); err != nil {
+			s.cfg.Logger.Warn("cannot configure the storage agent again", "group", a.group.Name, "version", a.config.Version)
+		}
+	}
+	a.session.Store(current)
+}
+
+// beforeSession marks a call that names its session itself.
+type beforeSession struct{ grpc.EmptyCallOption }
