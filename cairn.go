@@ -18,13 +18,17 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"iter"
 	"log/slog"
+	"maps"
 	"net"
-	"runtime/debug"
 	"slices"
-	"strings"
 
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node"
+	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/shard"
 )
@@ -49,6 +53,11 @@ type Config struct {
 	Attributes []string
 	// Shards lists the shard groups for which this process has storage.
 	Shards []ShardGroup
+	// Documents maps the names of configuration documents to their receivers. The storage of a shard group needs no entry: see ShardGroup.Document.
+	Documents map[string]shard.Configurable
+	// Restart is called when a rolling restart reaches this node. It must not block: arrange for Stop to be called, and for the process to start again. Without it,
+	// cairn restart fails before it changes anything.
+	Restart func()
 	// ReplaceLost lets a node with an empty Store retire the previous node at its address, whose store is lost.
 	ReplaceLost bool
 	// UnsafeTesting lets anyone who can reach the node inject disk and clock faults. Use it only in tests.
@@ -64,6 +73,8 @@ type ShardGroup struct {
 	Storage  shard.Storage
 	// Socket replaces Storage if the database runs in another process: it is the Unix socket of that agent (package shard/agent).
 	Socket string
+	// Document is the configuration document for a storage that is shard.Configurable. Default: Name.
+	Document string
 }
 
 // Node is a running node.
@@ -78,7 +89,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	listen := cmp.Or(cfg.Listen, "127.0.0.1:7400")
 	c := node.Config{
 		StoreDir: cfg.Store, Name: cfg.Name, Listen: listen, Advertise: cfg.Advertise, Join: cfg.Join, BootstrapExpect: cfg.BootstrapExpect,
-		Locality: locality, Attributes: cfg.Attributes, ReplaceLost: cfg.ReplaceLost, UnsafeTesting: cfg.UnsafeTesting, Logger: cfg.Logger, Version: version(),
+		Locality: locality, Attributes: cfg.Attributes, ReplaceLost: cfg.ReplaceLost, UnsafeTesting: cfg.UnsafeTesting, Logger: cfg.Logger, Version: base.Release,
 	}
 	self := cmp.Or(cfg.Advertise, listen)
 	if len(c.Join) == 0 {
@@ -89,6 +100,12 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	}
 	for _, g := range cfg.Shards {
 		c.Shards = append(c.Shards, shards.Group(g))
+	}
+	for _, name := range slices.Sorted(maps.Keys(cfg.Documents)) {
+		c.Receivers = append(c.Receivers, delivery.Receiver{Document: name, Configurable: cfg.Documents[name]})
+	}
+	if cfg.Restart != nil {
+		c.Process = restarter(cfg.Restart)
 	}
 	l, err := net.Listen("tcp", listen)
 	if err != nil {
@@ -119,14 +136,22 @@ func (n *Node) Fatal() <-chan error { return n.n.Fatal() }
 // Stop hands the leadership of all shards over, then stops the node. It takes at most until ctx ends, and a few seconds after that.
 func (n *Node) Stop(ctx context.Context) error { return n.n.Stop(ctx) }
 
-// version returns the version of the module that the program was built with.
-func version() string {
-	if b, ok := debug.ReadBuildInfo(); ok {
-		for _, m := range b.Deps {
-			if m.Path == "github.com/cairndb/cairn" && strings.HasPrefix(m.Version, "v") {
-				return strings.TrimPrefix(m.Version, "v")
+// WatchConfig yields the settings that this node has for a document, and then each change, until ctx ends or the node stops. It may skip versions, and does not
+// resolve secrets. To refuse settings, or to confirm them to a rollout, use Config.Documents instead.
+func (n *Node) WatchConfig(ctx context.Context, document string) iter.Seq[shard.Config] {
+	return func(yield func(shard.Config) bool) {
+		_ = n.n.Delivery().Watch(ctx, document, "", func(c *clusterpb.WatchConfigResponse) error {
+			if !yield(shard.Config{Version: c.Version, Settings: c.Settings, Features: c.Features}) {
+				return context.Canceled
 			}
-		}
+			return nil
+		})
 	}
-	return "0.1.0"
 }
+
+// restarter implements delivery.Process. Cairn is upgraded together with the program that embeds it, so there are no other binaries.
+type restarter func()
+
+func (r restarter) Restart(*metapb.RestartTarget) error { r(); return nil }
+func (restarter) Binaries() []string                    { return nil }
+func (restarter) LastFailure() *metapb.RestartFailure   { return nil }

@@ -132,7 +132,8 @@ func newSafeToStop(e env) *cobra.Command {
 constraints, and whether the other nodes have space for replacements. Nodes that are down, or held by another operation, count as stopped.
 
 With --hold, the nodes are reserved for a stop if the check passes: nothing new is placed on them, their replicas are not replaced while
-they are down, and they count as stopped in other checks. The hold ends after the given time, or with cairn op cancel.
+they are down, and they count as stopped in other checks. This takes 10 seconds, in which moves to the nodes are withdrawn. The hold ends
+with cairn op cancel, or no sooner than after the given time.
 
 The exit code is 0 if the nodes can be stopped, and 3 if not.`,
 		Example: `  cairn node safe-to-stop n3

@@ -3,6 +3,8 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -17,13 +19,13 @@ func newOp(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "op",
 		Short: "List, watch, pause and cancel operations",
-		Long: `List, watch, pause and cancel operations. These commands start one: cairn node drain, node decommission, node safe-to-stop --hold and
-range move. Operations are stored in the cluster, and continue if any node fails. If an operation makes no progress, it reports the reason.`,
+		Long: `List, watch, pause and cancel operations. These commands start one: cairn node drain, node decommission, node safe-to-stop --hold, range move,
+config rollout, restart and upgrade start. Operations are stored in the cluster, and continue if any node fails. If an operation makes no progress, it reports the reason.`,
 	}
 	c.AddCommand(newOpLs(e), newOpShow(e), newOpWatch(e),
 		newOpChange(e, "cancel", clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, "Cancel an operation",
 			`Cancel an operation. Its nodes return to normal: drained nodes can lead ranges again, and leaving nodes stay in the cluster. Replicas that have
-moved stay on their new nodes. A node that has left cannot return.`),
+moved stay on their new nodes. A node that has left cannot return. A rollout first returns its nodes to the settings or the binary that they had.`),
 		newOpChange(e, "pause", clusterpb.OperationChange_OPERATION_CHANGE_PAUSE, "Pause an operation",
 			`Pause an operation until cairn op resume. Meanwhile its nodes keep their replicas and leaders, and get no new ones.`),
 		newOpChange(e, "resume", clusterpb.OperationChange_OPERATION_CHANGE_RESUME, "Resume a paused operation",
@@ -35,7 +37,7 @@ func newOpLs(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use: "ls", Aliases: []string{"list"},
 		Short: "List the operations",
-		Long: `List the active operations, or with --all also the finished ones. PROGRESS counts the replicas that have moved, or for a drain the leaders. ETA is
+		Long: `List the active operations, or with --all also the finished ones. PROGRESS counts the replicas that have moved, for a drain the leaders, and for a rollout the nodes. ETA is
 the estimated time left. DETAIL is the result, or the reason why there is no progress.`,
 		Example: `  cairn op ls
   cairn op ls --all -o json | jq '.[] | select(.state == "failed")'`,
@@ -142,14 +144,18 @@ type opView struct {
 	Outcome    string   `json:"outcome"`          // set when the operation has finished
 	Created    string   `json:"created"`
 	Changed    string   `json:"changed"`
-	Until      string   `json:"until,omitempty"` // expiry of a hold
+	Until      string   `json:"until,omitempty"`   // earliest end of a hold
+	Stage      string   `json:"stage,omitempty"`   // of a rollout
+	Verdict    string   `json:"verdict,omitempty"` // on its last batch
+	Failure    string   `json:"failure,omitempty"` // why it is paused, or rolls back
 }
 
 func toOpView(op *metapb.Operation) opView {
 	return opView{ID: op.OpId, Kind: operation.Kind(op.Kind), State: operation.State(op.State), Nodes: append([]uint64{}, op.Nodes...), Range: op.RangeId,
 		Voters: op.Voters, Leader: op.Leader, Total: op.Total, Left: op.Left, BytesTotal: op.BytesTotal, BytesLeft: op.BytesLeft,
 		Estimate: float64(op.EstimateMicros) / 1e6, Waiting: op.Waiting, Outcome: op.Outcome,
-		Created: timeString(op.CreatedUnixMicros), Changed: timeString(op.ChangedUnixMicros), Until: timeString(op.UntilUnixMicros)}
+		Created: timeString(op.CreatedUnixMicros), Changed: timeString(op.ChangedUnixMicros), Until: timeString(op.UntilUnixMicros),
+		Stage: op.Rollout.GetStage(), Verdict: op.Rollout.GetVerdict(), Failure: op.Rollout.GetFailure()}
 }
 
 // detail returns the most relevant text about an operation: its result, its expiry, or why there is no progress.
@@ -160,7 +166,8 @@ func (v *opView) detail() string {
 	case v.Until != "":
 		return "until " + v.Until
 	}
-	return orDash(v.Waiting)
+	parts := slices.DeleteFunc([]string{v.Stage, v.Failure, v.Waiting}, func(s string) bool { return s == "" })
+	return orDash(strings.Join(parts, ": "))
 }
 
 func (v *opView) progress() string {
@@ -209,6 +216,12 @@ func (p printer) operation(op *metapb.Operation) error {
 		add("data left", fmt.Sprintf("%s of %s", byteCount(v.BytesLeft), byteCount(v.BytesTotal)))
 	}
 	add("eta", v.eta())
+	add("reason", op.Rollout.GetReason())
+	if v.Outcome == "" {
+		add("stage", v.Stage)
+		add("failure", p.nodes.withNames(v.Failure))
+	}
+	add("last verdict", p.nodes.withNames(v.Verdict))
 	add("waiting", p.nodes.withNames(v.Waiting))
 	add("result", p.nodes.withNames(v.Outcome))
 	add("started", v.Created)

@@ -16,10 +16,13 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/config"
 	"github.com/cairndb/cairn/meta/retention"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node"
+	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/raftgroup/support"
@@ -54,6 +57,9 @@ type startFlags struct {
 	logLevel, logFormat      string
 	pprof                    string
 	postgres                 string
+	configFiles              []string
+	binaries, restartCommand string
+	supervised               bool
 }
 
 func newStart(e env) *cobra.Command {
@@ -76,8 +82,9 @@ Exit codes:
   2   invalid flags
   10  failed, and a restart does not help until you fix the reported problem: the disk is full, the store is corrupt or was written by
       a newer version, or the cluster removed or rejected the node
+  75  with --supervised: stopped for cairn restart
 
-With systemd, set RestartPreventExitStatus=10.`,
+With systemd, set Restart=on-failure and RestartPreventExitStatus=10.`,
 		Example: `  # three nodes that create a cluster; --join is the same for all
   cairn start --store ./n1 --listen 127.0.0.1:7401 --bootstrap-expect 3 \
     --join 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403
@@ -91,26 +98,38 @@ With systemd, set RestartPreventExitStatus=10.`,
     --join db2.example.com:7400,db3.example.com:7400 --locality region=eu,zone=a`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
-			cfg, err := f.config(e)
-			if err != nil {
-				return err
-			}
-			if f.postgres != "" {
-				agent, err := findPostgresAgent(f.postgres)
-				if err != nil {
-					return &usageError{[]error{err}}
-				}
-				cfg.Shards = append(cfg.Shards, agent.group)
-				go agent.supervise(c.Context(), cfg.Logger)
-			}
-			if e.getenv("GOGC") == "" {
-				debug.SetGCPercent(gcPercent)
-			}
-			return withExitCode(runNode(c.Context(), cfg, f.pprof))
+			return f.run(c.Context(), e)
 		},
 	}
 	f.register(c)
 	return c
+}
+
+// run runs the node, or its launcher.
+func (f *startFlags) run(ctx context.Context, e env) error {
+	cfg, err := f.config(e)
+	if err != nil {
+		return err
+	}
+	launched := e.getenv(launchedEnv) != ""
+	if f.binaries != "" && !launched {
+		return runLauncher(ctx, f.store, f.binaries, cfg.Logger)
+	}
+	if f.postgres != "" {
+		agent, err := findPostgresAgent(f.postgres)
+		if err != nil {
+			return &usageError{[]error{err}}
+		}
+		cfg.Shards = append(cfg.Shards, agent.group)
+		go agent.supervise(ctx, cfg.Logger)
+	}
+	if e.getenv("GOGC") == "" {
+		debug.SetGCPercent(gcPercent)
+	}
+	p := &process{store: f.store, binaries: f.binaries, command: f.restartCommand, supervised: f.supervised || launched, log: cfg.Logger,
+		requested: make(chan *metapb.RestartTarget, 1)}
+	cfg.Process = p
+	return withExitCode(runNode(ctx, cfg, p, f.pprof))
 }
 
 // register adds the flags to the command.
@@ -126,8 +145,12 @@ func (f *startFlags) register(c *cobra.Command) {
 	fs.StringArrayVar(&f.attributes, "attribute", nil, "give the node the attribute `WORD`, such as ssd, for placement constraints; can be repeated")
 	fs.IntVar(&f.expect, "bootstrap-expect", 0, "create a cluster as soon as `N` nodes, including this one, have found each other")
 	fs.BoolVar(&f.replaceLost, "replace-lost", false, "join as a new node, and retire the previous node at this address, whose store is lost")
-	fs.StringArrayVar(&f.agents, "agent", nil, "manage the shards of the database that serves `group=NAME,socket=PATH,endpoint=HOST:PORT`: the Unix socket is for Cairn, the endpoint for others; can be repeated")
+	fs.StringArrayVar(&f.agents, "agent", nil, "manage the shards of the database that serves `group=NAME,socket=PATH,endpoint=HOST:PORT`: the Unix socket is for Cairn, the endpoint for others; add document=NAME if its settings are not named like the group; can be repeated")
 	fs.StringVar(&f.postgres, "postgres", "", "manage PostgreSQL as configured in `FILE`, with the agent cairn-postgres (see its --help)")
+	fs.StringArrayVar(&f.configFiles, "config-file", nil, "keep a file current with a document of cairn config: `document=NAME,path=FILE`, optionally with group=NAME, and last reload=COMMAND; can be repeated")
+	fs.StringVar(&f.binaries, "binaries", "", "let cairn upgrade start choose the node's binary among `DIR`/VERSION/cairn; this process then only launches it")
+	fs.StringVar(&f.restartCommand, "restart-command", "", "in a rolling restart, run the shell `COMMAND` while the node is stopped, such as one that restarts the database")
+	fs.BoolVar(&f.supervised, "supervised", false, "in a rolling restart, exit with code 75 for systemd or Kubernetes, instead of executing the binary again")
 	fs.StringToStringVar(&f.listenKeyspace, "listen-keyspace", nil, "for the clients of single keyspaces, also listen on `NAME=HOST:PORT,...`")
 	fs.Lookup("listen-keyspace").DefValue = "" // the help would show []
 	fs.Int64Var(&f.splitBytes, "split-bytes", base.SplitBytes, "split a range of a sharded keyspace when it exceeds `BYTES`")
@@ -165,6 +188,8 @@ func (f *startFlags) config(e env) (node.Config, error) {
 	problems = append(problems, flatten(err)...)
 	agents, err := parseAgents(f.agents)
 	problems = append(problems, flatten(err)...)
+	files, err := parseConfigFiles(f.configFiles)
+	problems = append(problems, flatten(err)...)
 	keep, err := retention.Parse(f.compactMode, f.compactKeep)
 	if err != nil {
 		problems = append(problems, fmt.Errorf("--auto-compaction-mode %s --auto-compaction-retention %s: %w", f.compactMode, f.compactKeep, err))
@@ -173,7 +198,7 @@ func (f *startFlags) config(e env) (node.Config, error) {
 		StoreDir: f.store, Name: f.name, Listen: f.listen, Advertise: f.advertise, Join: f.join, BootstrapExpect: f.expect,
 		ReplaceLost: f.replaceLost, ListenKeyspace: f.listenKeyspace, SplitBytes: f.splitBytes, SplitQPS: f.splitQPS, QuotaBytes: max(f.quota, 0),
 		WatchProgressInterval: f.watchProgress, SupportInterval: f.supportInterval, SupportDuration: f.supportDuration, Retention: keep,
-		Locality: locality, Attributes: f.attributes, Shards: agents, UnsafeTesting: f.unsafeTesting, Version: version, Logger: logger,
+		Locality: locality, Attributes: f.attributes, Shards: agents, Receivers: files, UnsafeTesting: f.unsafeTesting, Version: version, Logger: logger,
 	}
 	cfg.EnsureDefaults()
 	problems = append(problems, flatten(cfg.Validate())...)
@@ -228,7 +253,7 @@ func parseAgents(all []string) (out []shards.Group, err error) {
 		g := shards.Group{}
 		for part := range strings.SplitSeq(s, ",") {
 			key, value, _ := strings.Cut(part, "=")
-			to, ok := map[string]*string{"group": &g.Name, "socket": &g.Socket, "endpoint": &g.Endpoint}[key]
+			to, ok := map[string]*string{"group": &g.Name, "socket": &g.Socket, "endpoint": &g.Endpoint, "document": &g.Document}[key]
 			if !ok || value == "" {
 				errs = append(errs, fmt.Errorf("--agent %s: %q is not group=NAME, socket=PATH or endpoint=HOST:PORT", s, part))
 				continue
@@ -240,12 +265,35 @@ func parseAgents(all []string) (out []shards.Group, err error) {
 	return out, errors.Join(errs...)
 }
 
+// parseConfigFiles parses document=NAME,path=FILE,group=NAME,reload=COMMAND. The command may contain commas.
+func parseConfigFiles(all []string) (out []delivery.Receiver, err error) {
+	var errs []error
+	for _, s := range all {
+		f := &delivery.File{}
+		r, rest := delivery.Receiver{Configurable: f}, ""
+		rest, f.Reload, _ = strings.Cut(s, ",reload=")
+		known := true
+		for part := range strings.SplitSeq(rest, ",") {
+			key, value, _ := strings.Cut(part, "=")
+			to, ok := map[string]*string{"document": &r.Document, "group": &r.Group, "path": &f.Path}[key]
+			if known = known && ok; ok {
+				*to = value
+			}
+		}
+		if !known || f.Path == "" || config.CheckName(r.Document) != nil {
+			errs = append(errs, fmt.Errorf("--config-file %s: want document=NAME,path=FILE, optionally followed by group=NAME and reload=COMMAND", s))
+		}
+		out = append(out, r)
+	}
+	return out, errors.Join(errs...)
+}
+
 // stopTimeout limits a graceful stop, in addition to the node's own limit.
 const stopTimeout = time.Minute
 
 // runNode runs a node until ctx ends or the node fails. It does not stop a failed node, because its store may block forever; ending the process is
 // always safe.
-func runNode(ctx context.Context, cfg node.Config, pprofAddress string) error {
+func runNode(ctx context.Context, cfg node.Config, p *process, pprofAddress string) error {
 	signal.Ignore(syscall.SIGPIPE) // keep running when the reader of the log exits
 	if pprofAddress != "" {
 		stop, err := servePprof(pprofAddress)
@@ -266,11 +314,20 @@ func runNode(ctx context.Context, cfg node.Config, pprofAddress string) error {
 		cfg.Logger.Info("no --join: if this node does not belong to a cluster yet, create one with cairn init", "host", cfg.Advertise)
 	}
 	ready := n.Ready()
+	var proven <-chan time.Time
 	for {
 		select {
 		case <-ready:
 			cfg.Logger.Info("ready to serve client requests", "address", cfg.Advertise)
-			ready = nil // log it once
+			ready, proven = nil, time.After(trialTime) // log it once
+		case <-proven:
+			p.endTrial()
+		case <-p.requested:
+			cfg.Logger.Info("stopping for a restart")
+			if err := stopNode(n); err != nil {
+				cfg.Logger.Warn("the node did not stop cleanly", "error", err)
+			}
+			return p.restart(ctx)
 		case err := <-n.Fatal():
 			return err
 		case <-ctx.Done():

@@ -6,10 +6,12 @@ import (
 	"runtime/debug"
 
 	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/internal/base"
 )
 
-// version is the version of this source tree. Nodes whose minor versions differ by at most one can form a cluster.
-const version = "0.1.0"
+// version is the version of this binary. The linker can replace it: -X main.version=0.2.1.
+var version = base.Release
 
 func newVersion(e env) *cobra.Command {
 	return &cobra.Command{

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -150,6 +151,7 @@ type progress struct {
 	nodes *nodeDirectory
 	bar   bool
 	last  string
+	shown []string // verdicts and failures
 }
 
 func newProgress(w io.Writer, nodes *nodeDirectory) *progress {
@@ -179,6 +181,11 @@ func (p *progress) show(op *metapb.Operation) {
 	if v.Waiting != "" {
 		line += "  " + p.nodes.withNames(v.Waiting)
 	}
+	if r := op.Rollout; r != nil {
+		if line = p.rollout(&v); line == "" {
+			return
+		}
+	}
 	if line == p.last {
 		return
 	}
@@ -192,6 +199,26 @@ func (p *progress) show(op *metapb.Operation) {
 		full = int(barWidth * (v.Total - v.Left) / v.Total)
 	}
 	fmt.Fprintf(p.w, "\r\x1b[K[%s%s] %s", strings.Repeat("#", full), strings.Repeat(" ", barWidth-full), line)
+}
+
+// rollout returns the line for a rollout, or "" if there is no news. A verdict or a failure is shown once, and stays on the screen.
+func (p *progress) rollout(v *opView) string {
+	for _, news := range []string{v.Verdict, v.Failure} {
+		if news != "" && !slices.Contains(p.shown, news) {
+			p.shown = append(p.shown, news)
+			if news == v.Failure {
+				news = "failed: " + news
+			}
+			if p.bar {
+				fmt.Fprint(p.w, "\r\x1b[K")
+			}
+			fmt.Fprintf(p.w, "operation %d: %s\n", v.ID, p.nodes.withNames(news))
+		}
+	}
+	if v.Waiting == "" {
+		return ""
+	}
+	return strings.TrimSpace(v.Stage + "  " + p.nodes.withNames(v.Waiting))
 }
 
 // end moves to the line after the bar.

@@ -2,6 +2,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -116,16 +117,28 @@ func serve(ctx context.Context, listen, dir string, manage func(ctx context.Cont
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	go func() { cancel(db.Serve(l)) }()
-	if err := manage(ctx, db, l.Addr().String()); err != nil && !errors.Is(err, context.Canceled) {
+	switch err := manage(ctx, db, l.Addr().String()); {
+	case errors.Is(err, errRestart):
+		self, err := os.Executable()
+		if err = cmp.Or(err, db.Close()); err != nil {
+			return err
+		}
+		return syscall.Exec(self, os.Args, os.Environ())
+	case err != nil && !errors.Is(err, context.Canceled):
 		return err // the node may still be calling the database, so leave it open
 	}
 	return db.Close()
 }
 
+var errRestart = errors.New("cairn restart has reached this node")
+
 // withNode lets a Cairn node in this process manage the shards.
 func withNode(cfg cairn.Config, group string) func(context.Context, *shardkv.DB, string) error {
 	return func(ctx context.Context, db *shardkv.DB, endpoint string) error {
 		cfg.Shards = []cairn.ShardGroup{{Name: group, Endpoint: endpoint, Storage: db}}
+		ctx, stop := context.WithCancelCause(ctx)
+		defer stop(nil)
+		cfg.Restart = func() { stop(errRestart) }
 		node, err := cairn.Start(ctx, cfg)
 		if err != nil {
 			return err
@@ -137,7 +150,10 @@ func withNode(cfg cairn.Config, group string) func(context.Context, *shardkv.DB,
 		}
 		stopping, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 		defer cancel()
-		return node.Stop(stopping)
+		if err := node.Stop(stopping); err != nil || context.Cause(ctx) != errRestart {
+			return err
+		}
+		return errRestart
 	}
 }
 

@@ -26,10 +26,11 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// DB holds the copies of shards on one node. It implements shard.Storage and shard.Throttler.
+// DB holds the copies of shards on one node. It implements shard.Storage, shard.Throttler and shard.Configurable.
 type DB struct {
 	kvpb.UnimplementedShardKVServer
 	throttle
+	settings
 	dir    string
 	pebble *pebble.DB
 	server *grpc.Server

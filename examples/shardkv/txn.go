@@ -22,12 +22,18 @@ func (d *DB) Do(ctx context.Context, req *kvpb.DoRequest) (_ *kvpb.DoResponse, e
 	if req.Txn == nil || proto.Size(req.Txn) > maxTxnBytes {
 		return nil, status.Errorf(codes.InvalidArgument, "want a transaction of at most %d bytes", maxTxnBytes)
 	}
+	var delay time.Duration
+	if writes(req.Txn) && d.commitDelay.Load() > 0 {
+		every := time.Duration(d.commitDelay.Load())
+		delay = time.Until(time.Now().Truncate(every).Add(every))
+		sleep(ctx, delay)
+	}
 	r := d.lock(shard.ID(req.Shard), false)
 	defer r.mu.Unlock()
 	if !r.awaitServing(ctx, req.Epoch) {
 		return &kvpb.DoResponse{Leader: r.route}, nil
 	}
-	defer d.observe(time.Now())
+	defer d.observe(time.Now().Add(-delay))
 	resp := &kvpb.DoResponse{Leader: &kvpb.Route{Epoch: r.meta.Epoch, Endpoint: r.goal.Leader.Endpoint}}
 	if writes(req.Txn) {
 		resp.Result, err = r.propose(ctx, encode(req.Txn))

@@ -1,0 +1,216 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/user"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/config"
+)
+
+// newConfig returns the commands for configuration documents.
+func newConfig(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "config",
+		Short: "Store the settings of your database, and roll them out",
+		Long: `Store the settings of your database as versioned documents, and roll them out in stages. A database that Cairn manages gets the document with the
+name of its shard group. For other programs, see --config-file of cairn start, or GET /config/NAME on their node.`,
+		Example: `  cairn config set orders --file db.yaml -m "larger cache"
+  cairn config diff orders
+  cairn config rollout orders --wait
+  cairn config status orders`,
+	}
+	c.AddCommand(newConfigLs(e), newConfigSet(e), newConfigGet(e), newConfigDiff(e), newConfigHistory(e), newConfigRollout(e), newConfigRollback(e), newConfigStatus(e))
+	return c
+}
+
+// documentCommand returns a command whose argument is a document.
+func documentCommand(e env, verb, short, long, example string) *cobra.Command {
+	c := &cobra.Command{Use: verb + " DOCUMENT", Short: short, Long: long, Example: example, Args: cobra.ExactArgs(1)}
+	completeArgs(c, e, func(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
+		resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{})
+		for _, d := range resp.GetDocuments() {
+			out = append(out, fmt.Sprintf("%s\tstable %s", d.Name, versionName(d.Stable)))
+		}
+		return out, err
+	})
+	return c
+}
+
+// versionFlag is a version of a document, such as v9. 0: not given.
+type versionFlag uint64
+
+func addVersion(c *cobra.Command, e env, name, usage string) *versionFlag {
+	v := new(versionFlag)
+	c.Flags().Var(v, name, usage)
+	completeFlag(c, name, func(c *cobra.Command, args []string, word string) ([]string, cobra.ShellCompDirective) {
+		return completer(e, func(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
+			resp, err := cl.ListConfigs(ctx, &clusterpb.ListConfigsRequest{Name: strings.Join(args, "")})
+			for _, v := range resp.GetVersions() {
+				out = append(out, versionName(v.Version)+"\t"+v.Comment)
+			}
+			return out, err
+		})(c, args, word)
+	})
+	return v
+}
+
+func (v *versionFlag) Set(s string) error {
+	n, err := strconv.ParseUint(strings.TrimPrefix(s, "v"), 10, 64)
+	if *v = versionFlag(n); err != nil || n == 0 {
+		return errors.New("want a version such as v9")
+	}
+	return nil
+}
+
+func (v *versionFlag) String() string { return strconv.FormatUint(uint64(*v), 10) }
+func (v *versionFlag) Type() string   { return "version" }
+
+func versionName(v uint64) string {
+	if v == 0 {
+		return "none"
+	}
+	return fmt.Sprintf("v%d", v)
+}
+
+func newConfigSet(e env) *cobra.Command {
+	c := documentCommand(e, "set", "Store a new version of a document", `Store a new version of a document. Nothing changes on the nodes until cairn config rollout.
+
+The file is a YAML or JSON mapping of at most 256 KiB:
+
+  cache_size: 4GB
+  password: ${secret:replication}   # each node reads it from STORE/secrets/replication
+  features: [compression]           # switched on for good when the rollout has completed
+  overlays:                         # apply in this order, and replace whole top-level keys
+    group=orders: {cache_size: 8GB}
+    zone=a:       {cache_size: 6GB}
+    node=db1:     {log_level: debug}
+
+A schema stays attached to later versions. It is checked against the settings of every node.`,
+		`  cairn config set orders --file db.yaml -m "larger cache"
+  cairn config set orders --file db.yaml --schema db.schema.json --dry-run
+  echo 'commit_delay: 1ms' | cairn config set demo --file -`)
+	file := c.Flags().StringP("file", "f", "", "read the document from `FILE`; -: standard input (required)")
+	schema := c.Flags().String("schema", "", "attach the JSON Schema in `FILE`; \"\": remove the schema")
+	comment := c.Flags().StringP("comment", "m", "", "`TEXT` that says why, for the history")
+	dry := dryRunFlag(c)
+	_ = c.MarkFlagRequired("file") // the flag was just defined
+	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) (err error) {
+		req := &clusterpb.SetConfigRequest{Name: args[0], Author: author(), Comment: *comment, DryRun: *dry}
+		if req.Text, err = readDocument(c, *file); err == nil && strings.TrimSpace(req.Text) == "" { // more often a failed pipe than meant
+			err = fmt.Errorf("%s is empty: to remove all settings, write {}", *file)
+		}
+		if err == nil && c.Flags().Changed("schema") {
+			if req.Schema = new(string); *schema != "" {
+				*req.Schema, err = readDocument(c, *schema)
+			}
+		}
+		if err != nil {
+			return &usageError{[]error{err}}
+		}
+		resp, err := cl.SetConfig(ctx, req)
+		if err != nil {
+			return err
+		}
+		for _, w := range resp.Warnings {
+			fmt.Fprintf(e.err, "warning: %s\n", w)
+		}
+		d := resp.Document
+		view := map[string]any{"name": d.Name, "version": d.Latest, "unchanged": resp.Unchanged, "dry_run": *dry, "warnings": append([]string{}, resp.Warnings...)}
+		switch {
+		case resp.Unchanged:
+			return out.value(view, "%s v%d is the same: nothing was stored\n", d.Name, d.Latest)
+		case *dry:
+			return out.value(view, "would store %s v%d\n", d.Name, d.Latest)
+		}
+		return out.value(view, "stored %s v%d; roll it out with cairn config rollout %[1]s\n", d.Name, d.Latest)
+	})
+	return c
+}
+
+func readDocument(c *cobra.Command, file string) (string, error) {
+	in := c.InOrStdin()
+	if file != "-" {
+		f, err := os.Open(file)
+		if err != nil {
+			return "", err
+		}
+		defer func() { _ = f.Close() }()
+		in = f
+	}
+	text, err := io.ReadAll(io.LimitReader(in, config.MaxBytes+1))
+	if err == nil && (len(text) > config.MaxBytes || !utf8.Valid(text)) {
+		err = fmt.Errorf("%s: want UTF-8 text of at most %d KiB", file, config.MaxBytes>>10)
+	}
+	return string(text), err
+}
+
+// author returns USER@HOST.
+func author() string {
+	name := "unknown"
+	if u, err := user.Current(); err == nil {
+		name = u.Username
+	}
+	host, _ := os.Hostname() // may be empty
+	return cmp.Or(os.Getenv("SUDO_USER"), name) + "@" + host
+}
+
+func newConfigRollout(e env) *cobra.Command {
+	c := documentCommand(e, "rollout", "Bring a version of a document to all nodes",
+		"Bring the latest version of a document to all nodes. If a batch fails, the nodes return to the stable version.\n\n"+rolloutHelp,
+		`  cairn config rollout orders --dry-run
+  cairn config rollout orders --wait
+  cairn config rollout orders --ttl 2h --stages 1 --check http://localhost:8080/health`)
+	to := addVersion(c, e, "to", "roll out this `VERSION` (default: the latest)")
+	ttl := c.Flags().Duration("ttl", 0, "return to the present version this `DURATION` after the rollout has completed; 0: never")
+	f := addRollout(c)
+	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		if *ttl != 0 && *ttl < time.Second {
+			return &usageError{[]error{fmt.Errorf("--ttl %s: want at least 1s", *ttl)}}
+		}
+		resp, err := getConfig(ctx, cl, args[0], uint64(*to))
+		if err != nil {
+			return err
+		}
+		return f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_CONFIG, Document: args[0], To: resp.Version.Version, TtlMillis: uint64(ttl.Milliseconds())}, out)
+	})
+	return c
+}
+
+func newConfigRollback(e env) *cobra.Command {
+	c := documentCommand(e, "rollback", "Return all nodes to an earlier version",
+		"Return all nodes to the version before the last completed rollout. To stop a rollout that is still running, use cairn op cancel.\n\n"+rolloutHelp,
+		`  cairn config rollback orders --wait
+  cairn config rollback orders --to v9 --stages 1 --bake 5s`)
+	to := addVersion(c, e, "to", "return to this `VERSION` (default: the previous stable one)")
+	f := addRollout(c)
+	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		resp, err := getConfig(ctx, cl, args[0], uint64(*to))
+		if err != nil {
+			return err
+		}
+		if d := resp.Document; *to == 0 && d.Stable == d.Previous {
+			return fmt.Errorf("%s has no earlier stable version: choose one with --to, or stop a running rollout with cairn op cancel", d.Name)
+		}
+		return f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_CONFIG, Document: args[0], To: cmp.Or(uint64(*to), resp.Document.Previous)}, out)
+	})
+	return c
+}
+
+func getConfig(ctx context.Context, cl clusterpb.ClusterClient, name string, version uint64) (*clusterpb.GetConfigResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, changeTimeout)
+	defer cancel()
+	return cl.GetConfig(ctx, &clusterpb.GetConfigRequest{Name: name, Version: version})
+}

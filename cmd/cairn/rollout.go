@@ -1,0 +1,156 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/rollout"
+)
+
+// rolloutHelp describes how all rollouts proceed.
+const rolloutHelp = `The change goes to one node, then to the rest of its zone, to 25 % of the nodes, and to all: one zone at a time, and only while every range and
+shard keeps its quorum. Each batch must stay healthy, keep its latency, and pass your checks for the bake time. Follow, pause or cancel the
+rollout with cairn op. With --wait, ` + waitCodes
+
+// rolloutFlags are the flags of a command that starts a rollout.
+type rolloutFlags struct {
+	waitFlags
+	stages, checks         []string
+	settle, bake, deadline time.Duration
+	slowdown               float64
+	onFailure              string
+}
+
+func addRollout(c *cobra.Command) *rolloutFlags {
+	f, def := &rolloutFlags{waitFlags: addWait(c)}, rollout.WithDefaults(nil)
+	fs := c.Flags()
+	fs.StringSliceVar(&f.stages, "stages", def.Stages, "nodes that have the change after each stage before the last: a `LIST` of numbers, percentages, and zone")
+	fs.DurationVar(&f.bake, "bake", time.Duration(def.BakeMillis)*time.Millisecond, "`DURATION` for which each batch must stay healthy")
+	fs.Float64Var(&f.slowdown, "max-slowdown", def.MaxSlowdown, "fail if a node's latency or error rate grows by this `FACTOR`, relative to the other nodes; 0: never")
+	fs.StringArrayVar(&f.checks, "check", nil, "run this `CHECK` on each changed node: a URL, or the name of a program in STORE/checks; can be repeated")
+	fs.DurationVar(&f.deadline, "deadline", time.Duration(def.DeadlineMillis)*time.Millisecond, "fail if a node does not have the change in force after this `DURATION`")
+	fs.StringVar(&f.onFailure, "on-failure", "rollback", "`ACTION` after a failure: rollback, or pause until you resume or cancel")
+	fs.DurationVar(&f.settle, "settle", time.Duration(def.SettleMillis)*time.Millisecond, "`DURATION` between reserving a batch and changing it; shorten it only if no replicas move")
+	completeValues(c, "on-failure", "rollback", "pause")
+	completeValues(c, "stages", "1,zone,25%", "1,10%,50%", "1")
+	return f
+}
+
+// start starts a rollout with the policy of the flags.
+func (f *rolloutFlags) start(ctx context.Context, e env, cl clusterpb.ClusterClient, r *metapb.Rollout, out printer) error {
+	var problems []error
+	if f.onFailure != "rollback" && f.onFailure != "pause" {
+		problems = append(problems, fmt.Errorf("--on-failure: unknown action %q (valid: rollback, pause)", f.onFailure))
+	}
+	if min(f.settle, f.bake, f.deadline) < time.Millisecond || f.slowdown < 0 {
+		problems = append(problems, errors.New("--settle, --bake and --deadline must be positive, and --max-slowdown must not be negative"))
+	}
+	if err := joinUsageErrors(problems...); err != nil {
+		return err
+	}
+	r.Policy = &metapb.RolloutPolicy{
+		Stages: f.stages, Checks: f.checks, SettleMillis: uint64(f.settle.Milliseconds()), BakeMillis: uint64(f.bake.Milliseconds()),
+		DeadlineMillis: uint64(f.deadline.Milliseconds()), MaxSlowdown: f.slowdown, PauseOnFailure: f.onFailure == "pause",
+	}
+	if f.slowdown == 0 {
+		r.Policy.MaxSlowdown = -1
+	}
+	return f.waitFlags.start(ctx, e, cl, &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Rollout: r}, out)
+}
+
+func newRestart(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "restart",
+		Short: "Restart nodes, one at a time",
+		Long: `Restart nodes without downtime. Each node hands over its leaders, restarts, and catches up before the next one stops. Nodes that are down are
+skipped. See --restart-command and --supervised of cairn start for how a node restarts.
+
+` + rolloutHelp,
+		Example: `  cairn restart --all --wait
+  cairn restart --zone a --dry-run
+  cairn restart --nodes db1,db4 --check http://localhost:8008/health`,
+		Args: cobra.NoArgs,
+	}
+	c.Flags().Bool("all", false, "restart all nodes")
+	zone := c.Flags().String("zone", "", "restart the nodes of this `ZONE`, or of another locality such as rack=12")
+	nodes := c.Flags().StringSlice("nodes", nil, "restart these `NODES`")
+	c.MarkFlagsOneRequired("all", "zone", "nodes")
+	c.MarkFlagsMutuallyExclusive("all", "zone", "nodes")
+	completeFlag(c, "nodes", completer(e, listNodes))
+	completeFlag(c, "zone", completer(e, listLocalities))
+	f := addRollout(c)
+	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		scope, err := out.nodes.parseAll(*nodes)
+		if *zone != "" {
+			scope, err = out.nodes.inLocality(*zone)
+		}
+		if all, _ := c.Flags().GetBool("all"); err == nil && !all && len(scope) == 0 { // an empty variable in a script must not mean all
+			err = &usageError{[]error{errors.New("no nodes given: name some, or use --all")}}
+		}
+		if err != nil {
+			return err
+		}
+		return f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_RESTART, Scope: scope}, out)
+	})
+	return c
+}
+
+// inLocality returns the members with a locality tier, given as KEY=VALUE or as the name of a zone.
+func (n *nodeDirectory) inLocality(tier string) (ids []uint64, err error) {
+	records, err := n.records()
+	for _, r := range records {
+		matches := func(t *metapb.LocalityTier) bool {
+			return t.Key+"="+t.Value == tier || t.Key == "zone" && t.Value == tier
+		}
+		if !liveness.IsFinal(r.State) && slices.ContainsFunc(r.Locality, matches) {
+			ids = append(ids, r.NodeId)
+		}
+	}
+	if err == nil && len(ids) == 0 {
+		err = &usageError{[]error{fmt.Errorf("--zone: no node is in %q: see the localities with cairn node ls", tier)}}
+	}
+	return ids, err
+}
+
+func listLocalities(ctx context.Context, cl clusterpb.ClusterClient) (out []string, err error) {
+	resp, err := cl.ListNodes(ctx, &clusterpb.ListNodesRequest{Local: true})
+	for _, r := range recordsOf(resp) {
+		for _, t := range r.Locality {
+			out = append(out, t.Key+"="+t.Value)
+		}
+	}
+	slices.Sort(out)
+	return slices.Compact(out), err
+}
+
+// members returns the status of the nodes that have not left for good.
+func members(ctx context.Context, cl clusterpb.ClusterClient) ([]*clusterpb.NodeEntry, error) {
+	resp, err := cl.Status(ctx, &clusterpb.StatusRequest{})
+	return slices.DeleteFunc(resp.GetNodes(), func(n *clusterpb.NodeEntry) bool { return liveness.IsFinal(n.Node.State) }), err
+}
+
+// activeRollout returns the first active rollout that matches, or nil.
+func activeRollout(ctx context.Context, cl clusterpb.ClusterClient, matches func(*metapb.Rollout) bool) (*metapb.Operation, error) {
+	resp, err := cl.ListOperations(ctx, &clusterpb.ListOperationsRequest{})
+	for _, op := range resp.GetOperations() {
+		if op.Rollout != nil && matches(op.Rollout) {
+			return op, nil
+		}
+	}
+	return nil, err
+}
+
+// rolloutLine describes an active rollout in one line.
+func (p printer) rolloutLine(op *metapb.Operation) string {
+	v := toOpView(op)
+	return p.nodes.withNames(fmt.Sprintf("operation %d (%s) is %s: %s", op.OpId, operation.Describe(op), v.State, v.detail()))
+}

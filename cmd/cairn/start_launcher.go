@@ -1,0 +1,80 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"syscall"
+	"time"
+)
+
+// launchedEnv tells a node that a launcher has started it.
+const launchedEnv = "CAIRN_LAUNCHED"
+
+// A new binary is on trial until it has served for trialTime. The launcher returns to the former one after trialAttempts starts that fail, or that do not end
+// the trial within trialTimeout. Three of those fit into the default deadline of a rollout.
+const (
+	trialTime     = 30 * time.Second
+	trialTimeout  = 150 * time.Second
+	trialAttempts = 3
+)
+
+// runLauncher runs the node in a child process, with the binary that the last upgrade has chosen. A binary that does not start cannot ask the cluster what to do,
+// so this process takes it back. Apart from that and from restarts, it ends when the node ends, with the same code.
+func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) error {
+	for failures := 0; ; {
+		l, err := readLaunch(store)
+		if _, missing := os.Stat(filepath.Join(binaries, version)); err == nil && l.Binary == "" && missing == nil {
+			l.Binary = version // so that installing a newer package changes nothing before the upgrade
+			err = l.write(store)
+		}
+		if err != nil {
+			return err
+		}
+		code, err := runChild(ctx, binaryPath(binaries, l.Binary), store, l.Former != "")
+		after, _ := readLaunch(store)
+		switch {
+		case ctx.Err() == nil && code == exitRestart:
+			failures = 0
+		case ctx.Err() == nil && after.Former != "" && after.Binary == l.Binary && err != nil:
+			log.Warn("the new binary has failed", "version", l.Binary, "error", err)
+			if failures++; failures < trialAttempts {
+				continue
+			}
+			log.Error("returning to the former binary", "version", after.Former)
+			failures, after.Failure = 0, fmt.Sprintf("could not start %s (%v), and runs %s again", l.Binary, err, after.Former)
+			if after.Binary, after.Former = after.Former, ""; after.write(store) != nil {
+				return fmt.Errorf("cannot write %s", launchFile(store))
+			}
+		case err != nil:
+			return &exitError{max(code, exitFailed), fmt.Sprintf("the node has ended: %v", err)}
+		default:
+			return nil
+		}
+	}
+}
+
+// runChild runs a binary with this process's arguments until it ends. When ctx ends, it asks the child to stop.
+func runChild(ctx context.Context, path, store string, onTrial bool) (code int, err error) {
+	cmd := exec.Command(path, os.Args[1:]...)
+	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), launchedEnv+"=1"), os.Stdout, os.Stderr
+	// In its own group, the child gets a terminal's Ctrl-C only once. It must not outlive a launcher that is killed.
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
+	runtime.LockOSThread() // Pdeathsig is sent when the parent's thread ends
+	defer runtime.UnlockOSThread()
+	if err := cmd.Start(); err != nil {
+		return exitFailed, err
+	}
+	defer context.AfterFunc(ctx, func() { _ = cmd.Process.Signal(syscall.SIGTERM) })()
+	defer time.AfterFunc(trialTimeout, func() {
+		if l, _ := readLaunch(store); onTrial && l.Former != "" {
+			_ = cmd.Process.Kill()
+		}
+	}).Stop()
+	err = cmd.Wait()
+	return cmd.ProcessState.ExitCode(), err
+}

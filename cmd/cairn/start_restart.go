@@ -1,0 +1,172 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/google/renameio/v2"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// exitRestart is the exit code with which a node asks its supervisor to start it again: EX_TEMPFAIL of sysexits.h.
+const exitRestart = 75
+
+// restartCommandTimeout limits --restart-command, and versionTimeout the question to a new binary for its version.
+const (
+	restartCommandTimeout = 10 * time.Minute
+	versionTimeout        = 10 * time.Second
+)
+
+// launch is what one process of a node tells the next one, in the file launch.json of its store.
+type launch struct {
+	Binary string `json:"binary,omitempty"` // version that the launcher starts; empty: its own
+	// Former is the version to return to while Binary is on trial: until it has served for a while.
+	Former    string `json:"former,omitempty"`
+	Operation uint64 `json:"operation,omitempty"` // that asked for the last restart
+	Target    string `json:"target,omitempty"`    // binary that it asked for
+	Failure   string `json:"failure,omitempty"`   // of that restart
+}
+
+func launchFile(store string) string { return filepath.Join(store, "launch.json") }
+
+func readLaunch(store string) (l launch, err error) {
+	raw, err := os.ReadFile(launchFile(store))
+	if errors.Is(err, fs.ErrNotExist) {
+		return l, nil
+	}
+	if err == nil {
+		err = json.Unmarshal(raw, &l)
+	}
+	if err != nil {
+		return l, fmt.Errorf("cannot read %s: %w: delete it to start this binary", launchFile(store), err)
+	}
+	return l, nil
+}
+
+func (l launch) write(store string) error {
+	raw, _ := json.Marshal(l) // strings and numbers
+	return errors.Join(os.MkdirAll(store, 0o755), renameio.WriteFile(launchFile(store), append(raw, '\n'), 0o644))
+}
+
+// process restarts this process for a rollout. It implements delivery.Process.
+type process struct {
+	store      string
+	binaries   string // directory; empty unless a launcher has started this process
+	command    string
+	supervised bool
+	log        *slog.Logger
+	requested  chan *metapb.RestartTarget // capacity 1: a node restarts once
+}
+
+// Restart implements delivery.Process.
+func (p *process) Restart(t *metapb.RestartTarget) error {
+	if t.Binary != "" {
+		if err := checkBinary(p.binaries, t.Binary); err != nil {
+			return err
+		}
+	}
+	l, _ := readLaunch(p.store) // it is replaced
+	if l.Operation, l.Target, l.Failure = t.OpId, t.Binary, ""; t.Binary != "" {
+		l.Binary, l.Former = t.Binary, version
+	}
+	if err := l.write(p.store); err != nil {
+		return err
+	}
+	p.requested <- t
+	return nil
+}
+
+// checkBinary returns an error unless an installed binary runs on this machine, and is the version that its directory says.
+func checkBinary(dir, want string) error {
+	ctx, cancel := context.WithTimeout(context.Background(), versionTimeout)
+	defer cancel()
+	path := binaryPath(dir, want)
+	out, err := exec.CommandContext(ctx, path, "version").Output()
+	if err != nil {
+		return fmt.Errorf("%s does not run: %w", path, err)
+	}
+	if words := strings.Fields(strings.ReplaceAll(string(out), ",", " ")); len(words) < 2 || words[1] != want {
+		return fmt.Errorf("%s is not version %s: it prints %q", path, want, out)
+	}
+	return nil
+}
+
+// binaryPath returns the path of a version. This process's own version need not be installed there.
+func binaryPath(dir, v string) string {
+	path := filepath.Join(dir, filepath.Base(v), "cairn")
+	if _, err := os.Stat(path); v == "" || err != nil && v == version {
+		path, _ = os.Executable() // running an empty path fails with a message
+	}
+	return path
+}
+
+// Binaries implements delivery.Process.
+func (p *process) Binaries() (versions []string) {
+	if p.binaries == "" {
+		return nil
+	}
+	entries, _ := os.ReadDir(p.binaries) // then none is installed
+	for _, e := range entries {
+		_, invalid := base.ParseRelease(e.Name())
+		if _, err := exec.LookPath(filepath.Join(p.binaries, e.Name(), "cairn")); err == nil && invalid == nil {
+			versions = append(versions, e.Name())
+		}
+	}
+	return versions
+}
+
+// LastFailure implements delivery.Process.
+func (p *process) LastFailure() *metapb.RestartFailure {
+	if l, _ := readLaunch(p.store); l.Failure != "" {
+		return &metapb.RestartFailure{OpId: l.Operation, Binary: l.Target, Reason: l.Failure}
+	}
+	return nil
+}
+
+// endTrial records that this binary works, so that the launcher no longer returns to the former one.
+func (p *process) endTrial() {
+	if l, _ := readLaunch(p.store); l.Former != "" && l.Binary == version {
+		l.Former = ""
+		if err := l.write(p.store); err != nil {
+			p.log.Warn("cannot record that the new binary works", "error", err)
+		}
+	}
+}
+
+// restart runs the operator's command after the node has stopped, then ends or replaces this process.
+func (p *process) restart(ctx context.Context) error {
+	if p.command != "" {
+		limited, cancel := context.WithTimeout(ctx, restartCommandTimeout)
+		defer cancel()
+		cmd := exec.CommandContext(limited, "/bin/sh", "-c", p.command)
+		cmd.Stdout, cmd.Stderr = os.Stderr, os.Stderr
+		if err := cmd.Run(); err != nil && ctx.Err() == nil {
+			l, _ := readLaunch(p.store)
+			l.Failure = fmt.Sprintf("restarted, but its --restart-command failed: %v", err)
+			p.log.Error("the restart command failed", "error", errors.Join(err, l.write(p.store)))
+		}
+	}
+	if ctx.Err() != nil { // an operator, or the command itself, has asked this process to stop
+		return nil
+	}
+	if p.supervised {
+		return &exitError{exitRestart, "stopped for a restart"}
+	}
+	self, err := os.Executable()
+	if err != nil {
+		return err
+	}
+	return syscall.Exec(self, os.Args, os.Environ())
+}

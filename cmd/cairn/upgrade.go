@@ -1,0 +1,141 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+)
+
+// newUpgrade returns the commands for upgrades.
+func newUpgrade(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "upgrade",
+		Short: "Change the version of Cairn on all nodes",
+		Long: `Change the version of Cairn in two steps. First all nodes get the new binary, from cairn upgrade start or from your own tools. They write only what
+the old one can read, so you can go back. Then cairn upgrade finalize switches the new version's features on, for good.`,
+	}
+	c.AddCommand(newUpgradeStatus(e), newUpgradeStart(e), newUpgradeFinalize(e))
+	return c
+}
+
+// upgradeView is the output of upgrade status. Scripts rely on its JSON: fields may only be added.
+type upgradeView struct {
+	ClusterVersion string        `json:"cluster_version"`
+	CanFinalize    string        `json:"can_finalize"` // the version; empty: none
+	Operation      uint64        `json:"operation,omitempty"`
+	Nodes          []versionView `json:"nodes"`
+}
+
+type versionView struct {
+	ID        uint64   `json:"id"`
+	Name      string   `json:"name"`
+	Version   string   `json:"version"`
+	Reachable bool     `json:"reachable"`
+	Binaries  []string `json:"binaries"` // that it can start
+}
+
+func newUpgradeStatus(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:     "status",
+		Short:   "Show the version of each node, and of the cluster",
+		Example: "  cairn upgrade status",
+		Args:    cobra.NoArgs,
+	}
+	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		cluster, err := cl.GetClusterVersion(ctx, &clusterpb.GetClusterVersionRequest{})
+		if err != nil {
+			return err
+		}
+		nodes, err := members(ctx, cl)
+		if err != nil {
+			return err
+		}
+		v, rows := upgradeView{ClusterVersion: cluster.Version}, [][]string{{"NODE", "RUNS", "INSTALLED", "REACHABLE"}}
+		for _, n := range nodes {
+			node := versionView{n.Node.NodeId, out.nodes.name(n.Node.NodeId), n.Node.Version, n.Reachable, append([]string{}, n.Report.GetBinaries()...)}
+			v.Nodes, rows = append(v.Nodes, node), append(rows, []string{node.Name, node.Version, orDash(strings.Join(node.Binaries, ", ")), yesNo(n.Reachable)})
+		}
+		next := "going back is possible; not ready to finalize: "
+		switch final, err := cl.FinalizeUpgrade(ctx, &clusterpb.FinalizeUpgradeRequest{DryRun: true}); {
+		case err != nil:
+			next += out.nodes.withNames(status.Convert(err).Message())
+		case final.Version == cluster.Version:
+			next = "all nodes run it"
+		default:
+			v.CanFinalize, next = final.Version, fmt.Sprintf("all nodes run %s; going back is possible until cairn upgrade finalize", final.Version)
+		}
+		op, err := activeRollout(ctx, cl, func(r *metapb.Rollout) bool { return r.Binary != "" })
+		if op != nil {
+			v.Operation, next = op.OpId, out.rolloutLine(op)
+		}
+		if err != nil {
+			return err
+		}
+		if err := out.rows(v, rows); err != nil || out.json {
+			return err
+		}
+		return out.value(v, "cluster version %s; %s\n", cluster.Version, next)
+	})
+	return c
+}
+
+func newUpgradeStart(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "start VERSION",
+		Short: "Restart all nodes with another binary",
+		Long: `Restart all nodes with another binary, one at a time. Each node must run with cairn start --binaries DIR, and have the binary as DIR/VERSION/cairn. If
+the binary does not come up, the node starts the former one again. To go back before the upgrade is finalized, give the former version.
+
+` + rolloutHelp,
+		Example: `  cairn upgrade start 0.3.0 --dry-run
+  cairn upgrade start 0.3.0 --wait && cairn upgrade finalize`,
+		Args: cobra.ExactArgs(1),
+	}
+	completeArgs(c, e, func(ctx context.Context, cl clusterpb.ClusterClient) (versions []string, err error) {
+		nodes, err := members(ctx, cl)
+		for _, n := range nodes {
+			versions = append(versions, n.Report.GetBinaries()...)
+		}
+		slices.Sort(versions)
+		return slices.Compact(versions), err
+	})
+	f := addRollout(c)
+	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		return f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_UPGRADE, Binary: strings.TrimPrefix(args[0], "v")}, out)
+	})
+	return c
+}
+
+func newUpgradeFinalize(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "finalize",
+		Short: "Switch on the features of the version that all nodes run",
+		Long: `Raise the cluster version to the one that all nodes run. This cannot be undone: older binaries can then neither join nor open their stores. Nodes
+that are down count with the version that they ran last. The policy finalize_after does the same automatically.`,
+		Example: "  cairn upgrade finalize --dry-run\n  cairn upgrade finalize",
+		Args:    cobra.NoArgs,
+	}
+	dry := dryRunFlag(c)
+	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
+		resp, err := cl.FinalizeUpgrade(ctx, &clusterpb.FinalizeUpgradeRequest{DryRun: *dry})
+		if err != nil {
+			return err
+		}
+		view := map[string]any{"previous": resp.Previous, "cluster_version": resp.Version, "dry_run": *dry}
+		switch {
+		case resp.Previous == resp.Version:
+			return out.value(view, "cluster version %s is already finalized\n", resp.Version)
+		case *dry:
+			return out.value(view, "would raise the cluster version from %s to %s\n", resp.Previous, resp.Version)
+		}
+		return out.value(view, "cluster version %s finalized; %s can no longer run\n", resp.Version, resp.Previous)
+	})
+	return c
+}
