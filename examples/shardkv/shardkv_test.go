@@ -29,6 +29,7 @@ import (
 type process struct {
 	dir, cairn, endpoint string
 	join                 []string
+	cairnOnly            bool // the node gets no copies
 	db                   *shardkv.DB
 	node                 *cairn.Node
 }
@@ -46,10 +47,11 @@ func (p *process) start(ctx context.Context) (err error) {
 	if testing.Verbose() {
 		log = slog.New(slog.NewTextHandler(os.Stderr, nil)).With("node", p.endpoint)
 	}
-	p.node, err = cairn.Start(ctx, cairn.Config{
-		Store: filepath.Join(p.dir, "cairn"), Listen: p.cairn, Join: p.join, Logger: log,
-		Shards: []cairn.ShardGroup{{Name: "orders", Endpoint: p.endpoint, Storage: p.db}},
-	})
+	cfg := cairn.Config{Store: filepath.Join(p.dir, "cairn"), Listen: p.cairn, Join: p.join, Logger: log}
+	if !p.cairnOnly {
+		cfg.Shards = []cairn.ShardGroup{{Name: "orders", Endpoint: p.endpoint, Storage: p.db}}
+	}
+	p.node, err = cairn.Start(ctx, cfg)
 	return err
 }
 
@@ -68,14 +70,14 @@ func (p *process) stop(t *testing.T) {
 	p.node = nil
 }
 
-// startDatabase starts a database of several processes, with a group of shards.
+// startDatabase starts a database of n processes, with a group of shards on the first three.
 func startDatabase(t *testing.T, n int, shards uint32) ([]*process, *shardkv.Client, *client.ShardMap) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	var join []string
 	ps := make([]*process, n)
 	for i := range ps {
-		ps[i] = &process{dir: t.TempDir(), cairn: freeAddress(t), endpoint: freeAddress(t)}
+		ps[i] = &process{dir: t.TempDir(), cairn: freeAddress(t), endpoint: freeAddress(t), cairnOnly: i >= 3}
 		join = append(join, ps[i].cairn)
 	}
 	errs := make([]error, n)
@@ -277,8 +279,8 @@ func TestShardsFollowNodes(t *testing.T) {
 	})
 }
 
-// TestShardsOutliveIndex stops all of five nodes except two that hold a shard. Cairn's own ranges lose their majority, but the shard serves. The nemesis
-// lose-index of the process harness does this with kills, and for a minute.
+// TestShardsOutliveIndex stops three of five nodes: the two without a copy of the shard, and its leader. Cairn's own ranges lose their majority, but the
+// shard serves. The nemesis lose-index of the process harness does this with kills, and for a minute.
 func TestShardsOutliveIndex(t *testing.T) {
 	ps, kv, m := startDatabase(t, 5, 1)
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
@@ -294,25 +296,14 @@ func TestShardsOutliveIndex(t *testing.T) {
 		all, err := cluster.ListRanges(ctx, &clusterpb.ListRangesRequest{})
 		return err == nil && slices.ContainsFunc(all.Ranges, func(r *clusterpb.IndexedRange) bool { return r.Keyspace == "meta" && hasVoters(r.Descriptor_, 5) })
 	})
-	var paused *metapb.RangeDescriptor
-	await(t, ctx, "the shard to pause between two moves", func() bool {
-		resp, err := cluster.ChangeShard(ctx, &clusterpb.ChangeShardRequest{Group: "orders", Paused: new(true)})
-		if paused = resp.GetDescriptor_(); err != nil || !hasVoters(paused, 3) {
-			_, _ = cluster.ChangeShard(ctx, &clusterpb.ChangeShardRequest{Group: "orders", Paused: new(false)}) // the next attempt repeats it
-			return false
-		}
-		return true
+	await(t, ctx, "the map to show all copies", func() bool {
+		copies := m.Route(0).Copies
+		return len(copies) == 3 && !slices.ContainsFunc(copies, func(c shard.Member) bool { return c.Endpoint == "" })
 	})
-	await(t, ctx, "the map to show its copies", func() bool {
-		r := m.Route(0)
-		return r.Generation >= paused.Generation && r.Copies[0].Endpoint != "" && r.Copies[1].Endpoint != ""
-	})
-	kept := m.Route(0).Copies
-	for _, p := range ps {
-		if p.endpoint != kept[0].Endpoint && p.endpoint != kept[1].Endpoint {
-			p.stop(t)
-		}
-	}
+	ps[3].stop(t)
+	ps[4].stop(t)
+	leader := m.Route(0).Leader.Endpoint
+	ps[slices.IndexFunc(ps, func(p *process) bool { return p.endpoint == leader })].stop(t)
 	read(t, ctx, kv, 0)
 	write(t, ctx, kv, 1)
 }
