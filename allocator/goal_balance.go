@@ -256,7 +256,7 @@ func (p *pass) bestTarget(t *destinations, from slot, v *view) (slot, float64) {
 			if at == none {
 				break
 			}
-			if v.voters.has(at) || s.nodes[at].full(v.e.bytes) {
+			if v.voters.has(at) || s.nodes[at].full(v.e.bytes) || !t.leading && p.needlessReturn(v.e, at) {
 				continue
 			}
 			a, b := &s.nodes[from], &s.nodes[at]
@@ -279,6 +279,13 @@ func (p *pass) bestTarget(t *destinations, from slot, v *view) (slot, float64) {
 		}
 	}
 	return none, 0
+}
+
+// needlessReturn reports whether balance has last moved the range away from this node, which lacks less than one replica. Such a gap is left by rounding,
+// and is not worth copying the same data back.
+func (p *pass) needlessReturn(e *entry, to slot) bool {
+	n := &p.s.nodes[to]
+	return e.balanced != 0 && e.left == to && p.targetLoad.excess(n, dimReplicas) >= 0 && p.targetLoad.excess(n, dimBytes) >= 0
 }
 
 // leaderShift returns how much moving the leader's replica changes the imbalance of leaders. A move for the balance of replicas must not undo one for

@@ -112,26 +112,38 @@ func planDiversity(p *pass, v *view) (*proposal, reason) {
 }
 
 // exchange finds the best pair of a voter to remove and a node to add. Among equally good voters, the one on the most loaded node goes, because
-// balancing would move it later anyway.
+// balancing would move it later anyway. If that node is busy, the range waits: balancing would bring back the replica that went instead.
 func (p *pass) exchange(v *view, g Goal, below cost, because string) (*proposal, reason) {
 	var best *proposal
-	bestWorth, bestLess, held := worstCost(), 0.0, reasonNoNode
+	bestWorth, bestLess, held, found := worstCost(), 0.0, reasonNoNode, false
 	for _, out := range v.voters.slice() {
 		if n := &p.s.nodes[out]; !n.alive() || n.State == Leaving {
 			continue // other goals decide about it
 		}
 		q := search{v: v, goal: g, keep: v.voters.without(out), violations: below.violations, below: &below}
 		x, w := p.swapFor(&q, out, because)
-		if x == nil {
-			if held == reasonNoNode {
-				held = w
+		if held == reasonNoNode && x == nil {
+			held = w
+		}
+		var now cost
+		switch {
+		case x != nil:
+			now = p.s.costOf(v, x.voters)
+		case w == reasonSourceBusy:
+			to, _ := p.find(&q)
+			if now = to.cost; to.node == none {
+				continue
 			}
+		default:
 			continue
 		}
-		now, less := p.s.costOf(v, x.voters), p.targetLoad.deltaRemove(&p.s.nodes[out], v.e.bytes)
-		if c := now.compare(bestWorth); best == nil || c < 0 || c == 0 && less < bestLess {
-			best, bestWorth, bestLess = x, now, less
+		less := p.targetLoad.deltaRemove(&p.s.nodes[out], v.e.bytes)
+		if c := now.compare(bestWorth); !found || c < 0 || c == 0 && (less < bestLess || less == bestLess && best == nil) {
+			best, bestWorth, bestLess, found = x, now, less, true
 		}
+	}
+	if best == nil && found {
+		return nil, reasonSourceBusy
 	}
 	if best == nil {
 		return nil, held

@@ -36,7 +36,7 @@ func (s *Snapshot) Begin(d Decision) {
 	s.begin(at, inFlight{decision: d, effect: x})
 	if d.Goal == GoalBalance {
 		s.balanced++
-		e.balanced = s.balanced
+		e.balanced, e.left = s.balanced, x.removes.at[0]
 	}
 }
 

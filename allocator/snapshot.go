@@ -114,6 +114,7 @@ type entry struct {
 	leader       slot
 	pendingAt    int32
 	balanced     uint32 // the number of its last move for balance; 0 if it was never moved
+	left         slot   // the node that this move took a replica from
 	copySeconds  uint32
 	behind       uint16 // a bit per replica
 	arrivedRound uint16 // the balance round in which a replica last arrived; 0 if none did
