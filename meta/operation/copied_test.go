@@ -2,6 +2,7 @@ package operation
 
 import (
 	"testing"
+	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -15,5 +16,14 @@ func TestPartialCopyCountsAsProgress(t *testing.T) {
 	w.Now, w.NowMicros, w.Copied = w.Now.Add(took), took.Microseconds(), 1000
 	if op = nextRelocate(op, w, pace).Op; op.GetBytesLeft() != 3000 || op.BytesTotal != 4000 || op.Waiting != "" || op.EstimateMicros != 3*took.Microseconds() {
 		t.Errorf("got %v, want 3000 of 4000 bytes left, with an estimate of %s", op, 3*took)
+	}
+}
+
+func TestEstimateIgnoresSizeOfNearlyEmptyStore(t *testing.T) {
+	pace, start := &Pace{}, base.Instant(1)
+	pace.Observe(start, 600, 68_000)
+	pace.Observe(start.Add(time.Minute), 300, 67_999)
+	if got := time.Duration(pace.Estimate(start.Add(time.Minute))) * time.Microsecond; got != time.Minute {
+		t.Errorf("got an estimate of %s after half of the replicas moved in a minute, want 1m0s", got)
 	}
 }

@@ -4,6 +4,8 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// estimateBytes is the least size from which the remaining time is estimated by bytes. The size of a nearly empty store does not fall when replicas leave.
+	estimateBytes = 1 << 20
 	// OperationStalled is the time without progress after which an operation shows why it waits: longer than one step of a small range.
 	OperationStalled = 3 * time.Second
 	// operationEstimateEvery is the minimum interval at which an operation's record is written only for a new estimate, because each is a write to

@@ -104,7 +104,7 @@ func (p *Pace) Estimate(now base.Instant) int64 {
 	switch {
 	case p.since == 0 || took <= 0 || p.Stalled(now):
 		return 0
-	case p.bytes > p.rest && p.rest > 0:
+	case p.bytes > p.rest && p.rest > 0 && (p.bytes >= estimateBytes || p.first == p.left):
 		return int64(took * float64(p.rest) / float64(p.bytes-p.rest))
 	case p.first > p.left:
 		return int64(took * float64(p.left) / float64(p.first-p.left))
