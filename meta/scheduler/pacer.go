@@ -14,13 +14,21 @@ type Pacer struct {
 	normal time.Duration
 	left   int // readings until the pause ends
 	reason string
+	before map[uint32]int64 // the copies at the previous reading
 }
 
 // pauseReadings is the length of a pause, in readings about a second apart: time for the disk to absorb what was copied.
 const pauseReadings = 3
 
-// Observe takes a reading of the database's latency, which is 0 without requests. It returns the reason for pausing, or "".
-func (p *Pacer) Observe(latency time.Duration, copying bool, policy *metapb.ClusterPolicy) string {
+// Observe takes a reading of the database's latency, which is 0 without requests. copies has the size in bytes of each shard that is being sent or received,
+// as far as it is known; the Pacer keeps the map. Observe returns the reason for pausing, or "".
+func (p *Pacer) Observe(latency time.Duration, copies map[uint32]int64, policy *metapb.ClusterPolicy) string {
+	copying := false // a small copy that ends at once cannot be the cause
+	for id, bytes := range copies {
+		_, lasts := p.before[id]
+		copying = copying || lasts || bytes >= ReserveSmallBytes
+	}
+	p.before = copies
 	permille := time.Duration(cmp.Or(policy.GetPauseLatencyPermille(), overloadedPutPermille))
 	switch {
 	case latency == 0:
@@ -28,7 +36,7 @@ func (p *Pacer) Observe(latency time.Duration, copying bool, policy *metapb.Clus
 	case p.left > 1:
 		p.left--
 	case p.left == 1 || p.normal == 0:
-		*p = Pacer{normal: latency}
+		*p = Pacer{normal: latency, before: copies}
 	case !copying:
 		p.normal += (latency - p.normal) / 8
 	case latency > overloadedPutLeast && latency*1000 > p.normal*permille:

@@ -29,14 +29,14 @@ type monitor struct {
 	limit    int64 // that the storage has accepted
 
 	mu      sync.Mutex
-	stale   map[shard.ID]bool // copies to read
-	copying map[shard.ID]bool // copies that send or receive existing data
-	paused  string            // reason why copying is paused
-	latency time.Duration     // of the last second
+	stale   map[shard.ID]bool  // copies to read
+	copying map[shard.ID]int64 // sizes of the copies that send or receive existing data
+	paused  string             // reason why copying is paused
+	latency time.Duration      // of the last second
 }
 
 func newMonitor(s *Shards, g *Group) *monitor {
-	return &monitor{s: s, group: g, notified: make(chan struct{}, 1), stale: make(map[shard.ID]bool), copying: make(map[shard.ID]bool)}
+	return &monitor{s: s, group: g, notified: make(chan struct{}, 1), stale: make(map[shard.ID]bool), copying: make(map[shard.ID]int64)}
 }
 
 // notify implements shard.Copy.Notify.
@@ -81,10 +81,7 @@ func (m *monitor) onTick(sweep bool) {
 		}
 	}
 	m.s.store.SetInUse(inUse)
-	m.mu.Lock()
-	copying := slices.Collect(maps.Keys(m.copying))
-	m.mu.Unlock()
-	m.pace(len(active) > 0, len(copying) > 0)
+	m.pace(len(active) > 0, m.readCopying())
 	if !sweep {
 		return
 	}
@@ -99,11 +96,28 @@ func (m *monitor) onTick(sweep bool) {
 		active = append(active, c.shard)
 	}
 	m.sweep = m.sweep[n:]
-	m.markStale(append(active, copying...)...)
+	m.markStale(active...)
+}
+
+// readCopying returns the sizes of the copies that still send or receive existing data.
+func (m *monitor) readCopying() map[uint32]int64 {
+	m.mu.Lock()
+	for id := range m.copying {
+		m.stale[id] = true
+	}
+	m.mu.Unlock()
+	m.readStale()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	sizes := make(map[uint32]int64, len(m.copying))
+	for id, bytes := range m.copying {
+		sizes[uint32(id)] = bytes
+	}
+	return sizes
 }
 
 // pace sets the storage's limit for copying. It repeats the limit while there is copying, because the storage may have restarted.
-func (m *monitor) pace(inUse, copying bool) {
+func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 	t, ok := m.group.Storage.(shard.Throttler)
 	if !ok {
 		return
@@ -125,7 +139,7 @@ func (m *monitor) pace(inUse, copying bool) {
 			m.s.cfg.Logger.Info("copying paused", "group", m.group.Name, "reason", reason)
 		}
 	}
-	if (copying || limit != m.limit) && t.LimitCopying(ctx, limit) == nil {
+	if (len(copying) > 0 || limit != m.limit) && t.LimitCopying(ctx, limit) == nil {
 		m.limit = limit
 	}
 }
@@ -167,12 +181,12 @@ func (m *monitor) read(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 	if err != nil {
 		return nil, err
 	}
-	copying := map[shard.ID]bool{}
+	copying := map[shard.ID]int64{}
 	for i := range all {
 		if c := m.s.owner(name{m.group.Name, all[i].ID}); c != nil {
 			m.s.onStatus(c, all[i], asked)
 			if m.s.isCopying(c, &all[i]) {
-				copying[c.shard] = true
+				copying[c.shard] = all[i].Bytes
 			}
 		}
 	}
