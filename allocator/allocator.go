@@ -43,6 +43,8 @@ type Node struct {
 	SlowFor time.Duration
 	// Overloaded is the reason why the node takes part in no further moves now, such as high write latency. Empty if it does.
 	Overloaded string
+	// OverloadLasts reports that waiting has not helped. The node then takes the replicas of a leaving node that no other can take, one at a time.
+	OverloadLasts bool
 	// Weight is the node's share of replicas and bytes, relative to other nodes. 0 means 1. LeadWeight is its share of leaders and
 	// of their load. 0 means Weight. The first depends on the disk, the second on the CPU.
 	Weight, LeadWeight float64

@@ -20,6 +20,7 @@ type search struct {
 	below           *cost // the result must be better than this; nil accepts all
 	zone            *zone // the failing zone whose replica is replaced
 	slow            bool
+	lastResort      bool // a node whose overload lasts is better than none
 	allowOverloaded bool // an overloaded node is acceptable
 }
 
@@ -74,7 +75,7 @@ func (p *pass) checkNode(q *search, at slot) reason {
 		return reasonRefused
 	case q.zone != nil && p.all && p.inFailingZone(n.class): // otherwise rankClasses has excluded it
 		return reasonInFailingZone
-	case n.Overloaded != "" && !q.allowOverloaded:
+	case n.Overloaded != "" && (!q.allowOverloaded || q.lastResort && !n.OverloadLasts):
 		return reasonNodeOverloaded
 	case n.moves >= p.movesPerNode(q.slow):
 		return reasonNodeBusy
@@ -144,7 +145,7 @@ func (p *pass) find(q *search) (place, reason) {
 			j++
 		}
 		best, waiting := p.findIn(q, p.classes[i:j])
-		if waiting == reasonOverloaded && best.node == none && isUrgent(q.goal) {
+		if waiting == reasonOverloaded && best.node == none && (isUrgent(q.goal) || q.lastResort) {
 			// All suitable nodes are overloaded. A lost node may be the cause: the others do its work now.
 			q.allowOverloaded = true
 			best, waiting = p.findIn(q, p.classes[i:j])
@@ -331,6 +332,7 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 // swap proposes to replace the voter on node out.
 func (p *pass) swap(v *view, g Goal, out slot, because string) (*proposal, reason) {
 	q := search{v: v, goal: g, keep: v.voters.without(out), violations: p.s.costOf(v, v.voters).violations}
+	q.lastResort = g == GoalDrain && p.s.nodes[out].State == Leaving && p.s.nodes[out].moves == 0
 	if g == GoalReplace || g == GoalQuorum {
 		var against reason
 		if q.zone, q.slow, against = p.replacementPace(out); against != reasonNone {

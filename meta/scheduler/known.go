@@ -48,6 +48,7 @@ type node struct {
 	view   allocator.Node // as the planner knows it
 
 	slow        base.Instant // since when it has been slow; Never if it is not
+	overloaded  base.Instant // since when its load has been too high; 0 if it is not
 	nextReport  base.Instant // when to ask it for a report again
 	version     uint64       // of its last report
 	incarnation uint64
@@ -221,6 +222,14 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 		DiskBytes: int64(cmp.Or(load.GetDiskBytes(), n.record.DiskBytes)), DiskUsed: int64(load.GetDiskUsed()),
 	}
 	v.LeadWeight = min(v.LeadWeight, 2*v.Weight)
+	switch {
+	case v.Overloaded == "":
+		n.overloaded = 0
+	case n.overloaded == 0:
+		n.overloaded = s.now
+	default:
+		v.OverloadLasts = s.now.Sub(n.overloaded) >= overloadPatience
+	}
 	if op := s.stopping[id]; op != 0 {
 		v.Cordoned = true // for urgent repairs, which accept an overloaded node
 		v.Overloaded = fmt.Sprintf("operation %d may stop it", op)
@@ -252,7 +261,7 @@ func equal(a, b allocator.Node) bool {
 	near := func(x, y, of int64) bool { return x-y <= of/100 && y-x <= of/100 }
 	return slices.Equal(a.Locality, b.Locality) && slices.Equal(a.Attributes, b.Attributes) && a.State == b.State && a.Cordoned == b.Cordoned &&
 		a.Draining == b.Draining && a.Suspected == b.Suspected && a.Slow == b.Slow && a.SlowFor == b.SlowFor && a.Overloaded == b.Overloaded && a.Weight == b.Weight && a.LeadWeight == b.LeadWeight &&
-		a.DiskBytes == b.DiskBytes && near(a.DiskUsed, b.DiskUsed, a.DiskBytes)
+		a.OverloadLasts == b.OverloadLasts && a.DiskBytes == b.DiskBytes && near(a.DiskUsed, b.DiskUsed, a.DiskBytes)
 }
 
 func state(s metapb.NodeState) allocator.NodeState {

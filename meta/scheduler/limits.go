@@ -46,6 +46,8 @@ const (
 	overloadedPutPermille = 2000
 	overloadedPutLeast    = 20 * time.Millisecond
 	overloadedSync        = 250 * time.Millisecond
+	// overloadPatience is how long a decommission waits for overloaded nodes: longer than the effect of earlier moves on their latency.
+	overloadPatience = time.Minute
 	// ReserveSmallShare replicas below ReserveSmallBytes use one slot together, because each is sent within milliseconds.
 	ReserveSmallBytes = 1 << 20
 	ReserveSmallShare = 4
