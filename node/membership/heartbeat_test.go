@@ -18,7 +18,7 @@ import (
 // A heartbeat reaches the leader of `sys`, from any node. A lost one ends with its timeout.
 func TestHeartbeatReachesLeaderOfSys(t *testing.T) {
 	c := routertest.New(t, 2, func(n *routertest.Node) {
-		m := &Members{store: n.Store, router: n.Router}
+		m := &Members{store: n.Store, router: n.Router, driver: noRollouts{}}
 		var err error
 		m.monitor, err = NewMonitor(MonitorConfig{Node: n.ID, Incarnation: 1, Cluster: heartbeatCluster{n.Router}, Host: m, Now: n.Store.Now})
 		must(t, err)
@@ -58,3 +58,7 @@ func TestHeartbeatReachesLeaderOfSys(t *testing.T) {
 		t.Errorf("lost heartbeat: got an answer by %s, %v; want an error", by, err)
 	}
 }
+
+type noRollouts struct{}
+
+func (noRollouts) OnHeartbeat(*metapb.HeartbeatRequest) *metapb.Targets { return nil }
