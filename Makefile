@@ -35,6 +35,10 @@ test: ## run every test
 test-servers: ## test the agents with real servers of PostgreSQL and etcd (needs them installed: see .ci/run)
 	go test -tags servers -count=1 -p 1 -timeout 25m -v ./agents/... | grep -v '^=== '
 
+.PHONY: test-rollouts
+test-rollouts: ## test rollouts, restarts, and the upgrade from the previous version under load, with real processes (needs git's history; 5 minutes)
+	go test -count=1 -timeout 25m -v ./node/e2e -run 'Test(Rollouts|Upgrade).*UnderLoad' -rollouts
+
 # Without node/e2e, which tests the released binary, built without race detector and invariants.
 IN_PROCESS = $$(go list ./... | grep -v '/node/e2e$$')
 # Without the core and the simulator, which start no goroutines.
