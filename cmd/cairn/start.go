@@ -111,8 +111,8 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 	if err != nil {
 		return err
 	}
-	launched := e.getenv(launchedEnv) != ""
-	if f.binaries != "" && !launched {
+	launcher := e.getenv(launchedEnv)
+	if f.binaries != "" && launcher == "" {
 		return runLauncher(ctx, f.store, f.binaries, cfg.Logger)
 	}
 	if f.postgres != "" {
@@ -126,8 +126,8 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 	if e.getenv("GOGC") == "" {
 		debug.SetGCPercent(gcPercent)
 	}
-	p := &process{store: f.store, binaries: f.binaries, command: f.restartCommand, supervised: f.supervised || launched, log: cfg.Logger,
-		requested: make(chan *metapb.RestartTarget, 1)}
+	p := &process{store: f.store, binaries: f.binaries, launcher: launcher, command: f.restartCommand, supervised: f.supervised || f.binaries != "",
+		log: cfg.Logger, requested: make(chan *metapb.RestartTarget, 1)}
 	cfg.Process = p
 	return withExitCode(runNode(ctx, cfg, p, f.pprof))
 }

@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// launchedEnv tells a node that a launcher has started it.
+// launchedEnv tells a node that a launcher has started it. Its value is the version of the launcher.
 const launchedEnv = "CAIRN_LAUNCHED"
 
 // A new binary is on trial until it has served for trialTime. The launcher returns to the former one after trialAttempts starts that fail, or that do not end
@@ -61,7 +61,7 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 // runChild runs a binary with this process's arguments until it ends. When ctx ends, it asks the child to stop.
 func runChild(ctx context.Context, path, store string, onTrial bool) (code int, err error) {
 	cmd := exec.Command(path, os.Args[1:]...)
-	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), launchedEnv+"=1"), os.Stdout, os.Stderr
+	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), launchedEnv+"="+version), os.Stdout, os.Stderr
 	// In its own group, the child gets a terminal's Ctrl-C only once. It must not outlive a launcher that is killed.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	runtime.LockOSThread() // Pdeathsig is sent when the parent's thread ends

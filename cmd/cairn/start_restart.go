@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -64,6 +65,7 @@ func (l launch) write(store string) error {
 type process struct {
 	store      string
 	binaries   string // directory; empty unless a launcher has started this process
+	launcher   string // version of that launcher, which can also start itself
 	command    string
 	supervised bool
 	log        *slog.Logger
@@ -72,7 +74,7 @@ type process struct {
 
 // Restart implements delivery.Process.
 func (p *process) Restart(t *metapb.RestartTarget) error {
-	if t.Binary != "" {
+	if t.Binary != "" && t.Binary != p.launcher {
 		if err := checkBinary(p.binaries, t.Binary); err != nil {
 			return err
 		}
@@ -124,7 +126,9 @@ func (p *process) Binaries() (versions []string) {
 			versions = append(versions, e.Name())
 		}
 	}
-	return versions
+	versions = append(versions, p.launcher)
+	slices.Sort(versions)
+	return slices.Compact(versions)
 }
 
 // LastFailure implements delivery.Process.

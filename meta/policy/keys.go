@@ -45,7 +45,7 @@ func Keys() []Key {
 		share("pause_latency", "moves pause while writes on a node take longer than this, relative to normal", 1000, 100_000, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).PauseLatencyPermille }),
 		share("imbalance", "deviation from the mean from which replicas are moved for balance", 5, 1000, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ImbalancePermille }),
 		onOff("balance", "whether replicas are moved for balance", func(p *metapb.PolicyRecord) *bool { return &clusterOf(p).NoBalance }),
-		duration("finalize_after", "how long all nodes run a new version before it is finalized; 0: until cairn upgrade finalize", func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FinalizeAfterMillis }),
+		duration("finalize_after", "how long all nodes run a new version before it is finalized; unset: until cairn upgrade finalize", func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FinalizeAfterMillis }),
 	}
 }
 

@@ -129,6 +129,7 @@ func (d *Delivery) OnTargets(t *metapb.Targets, age time.Duration) {
 func (d *Delivery) restart(t *metapb.RestartTarget) {
 	d.record("restarting for operation %d", t.OpId)
 	if err := d.cfg.Process.Restart(t); err != nil {
+		d.record("cannot restart: %v", err)
 		d.update(func() {
 			d.core.OnRestartFailed()
 			d.restartFailure = &metapb.RestartFailure{OpId: t.OpId, Binary: t.Binary, Reason: clip("cannot restart: " + err.Error())}

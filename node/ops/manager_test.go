@@ -375,7 +375,9 @@ func TestSafeToStop(t *testing.T) {
 	if resp := safeToStop(0, 5); !resp.Safe {
 		t.Errorf("n5 without replicas: got %v, want it safe", resp)
 	}
-	w.advance(2 * time.Hour)
+	if _, err := m.Change(ctx, 1, clusterpb.OperationChange_OPERATION_CHANGE_CANCEL, false); err != nil {
+		t.Fatal(err)
+	}
 	if resp := safeToStop(0, 1); !resp.Safe {
 		t.Errorf("n1 after the hold: got %v, want it safe", resp)
 	}

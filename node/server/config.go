@@ -46,7 +46,7 @@ func (s *clusterService) FinalizeUpgrade(ctx context.Context, req *clusterpb.Fin
 	return &clusterpb.FinalizeUpgradeResponse{Previous: previous.String(), Version: v.String()}, err
 }
 
-// config serves GET /config/NAME?group=GROUP&not=VERSION: the settings of this node as JSON. With not, the response waits until the version is another one.
+// config serves GET /config/NAME?group=GROUP&not=VERSION: the settings of this node as JSON. With not, the response waits for a different version.
 func (c *HTTPConfig) config(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
