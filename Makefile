@@ -39,18 +39,17 @@ test-servers: ## test the agents with real servers of PostgreSQL and etcd (needs
 test-rollouts: ## test rollouts, restarts, and the upgrade from the previous version under load, with real processes (needs git's history; 5 minutes)
 	go test -count=1 -timeout 25m -v ./node/e2e -run 'Test(Rollouts|Upgrade).*UnderLoad' -rollouts
 
-# Without node/e2e, which tests the released binary, built without race detector and invariants.
-IN_PROCESS = $$(go list ./... | grep -v '/node/e2e$$')
-# Without the core and the simulator, which start no goroutines.
-SHELL_PACKAGES = $$(go list ./... | grep -vE '/(node/e2e|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys|linearizability/(sim|workloads|models|checkers)|linearizability)$$')
+# Without node/e2e, which tests the released binary, and the core, the simulator and the checks of the source, which start no goroutines.
+SHELL_PACKAGES = $$(go list ./... | grep -vE '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys|linearizability/(sim|workloads|models|checkers|mutants)|linearizability)$$')
 
 .PHONY: race
 race: ## run the tests of the shell under the race detector (needs a C compiler)
 	CGO_ENABLED=1 go test -race $(SHELL_PACKAGES)
 
+# The expensive checks are in raftgroup and meta/route. Those of Pebble also run in make race.
 .PHONY: invariants
-invariants: ## run the tests with expensive invariant checks
-	go test -tags invariants $(IN_PROCESS)
+invariants: ## run the tests of the core, and of the packages that drive it, with expensive invariant checks
+	go test -tags invariants ./raftgroup/... ./meta/... ./node ./node/store ./node/router ./linearizability/sim
 
 # -count=1, because Go's test cache does not notice changes of the binary under test.
 .PHONY: e2e
@@ -63,8 +62,8 @@ e2e: build etcdctl ## run the tests with real processes, and a session of etcdct
 lint: ## check the format, vet, staticcheck
 	@unformatted=$$(gofmt -l .); if [ -n "$$unformatted" ]; then \
 		echo "not formatted; run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
-	go vet ./...
-	go vet -tags invariants,servers ./...
+	go vet -tags servers ./...
+	go vet -tags invariants ./internal/invariants
 	$(STATICCHECK) -tags servers ./...
 
 .PHONY: proto

@@ -4,9 +4,10 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 time=${1:?missing time for each target, such as 10s}
 
-# go test -list prints a package's targets, then its "ok" line.
-targets=$(go test -list '^Fuzz' ./... | awk '/^Fuzz/ {names = names " " $1}
-	$1 == "ok" {n = split(names, a, " "); for (i = 1; i <= n; i++) print $2, a[i]; names = ""}')
+# Not go test -list, which links the tests of every package.
+targets=$(go list -f '{{.Dir}}' ./... | while read -r dir; do
+	find "$dir" -maxdepth 1 -name '*_test.go' -exec sed -n "s|^func \(Fuzz[^(]*\)(.*|$dir \1|p" {} +
+done)
 if [ -z "$targets" ]; then
 	echo "no fuzz target found" >&2
 	exit 1

@@ -15,7 +15,9 @@ import (
 func TestDatabaseDemo(t *testing.T) {
 	t.Setenv("TMPDIR", t.TempDir())
 	program := filepath.Join(t.TempDir(), "shardkv")
-	if out, err := exec.Command("go", "build", "-o", program, "../shardkv").CombinedOutput(); err != nil {
+	build := exec.Command("go", "build", "-o", program, "../shardkv")
+	build.Env = append(os.Environ(), "CGO_ENABLED=0") // as released, also in make race
+	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build shardkv: %v\n%s", err, out)
 	}
 	ctx, stop := context.WithTimeout(t.Context(), 2*time.Minute)
