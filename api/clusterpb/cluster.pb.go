@@ -5058,7 +5058,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x16FAILURE_KIND_THROTTLED\x10\x03\x12\x18\n" +
 	"\x14FAILURE_KIND_REFUSED\x10\x04\x12\x1f\n" +
 	"\x1bFAILURE_KIND_SEVERAL_RANGES\x10\x05\x12\x1c\n" +
-	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\x88\x18\n" +
+	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xe7\x18\n" +
 	"\aCluster\x12Q\n" +
 	"\bIdentity\x12!.cairn.cluster.v1.IdentityRequest\x1a\".cairn.cluster.v1.IdentityResponse\x12E\n" +
 	"\x04Init\x12\x1d.cairn.cluster.v1.InitRequest\x1a\x1e.cairn.cluster.v1.InitResponse\x12E\n" +
@@ -5098,7 +5098,8 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"ListEvents\x12#.cairn.cluster.v1.ListEventsRequest\x1a$.cairn.cluster.v1.ListEventsResponse\x12T\n" +
 	"\tSetConfig\x12\".cairn.cluster.v1.SetConfigRequest\x1a#.cairn.cluster.v1.SetConfigResponse\x12T\n" +
 	"\tGetConfig\x12\".cairn.cluster.v1.GetConfigRequest\x1a#.cairn.cluster.v1.GetConfigResponse\x12Z\n" +
-	"\vListConfigs\x12$.cairn.cluster.v1.ListConfigsRequest\x1a%.cairn.cluster.v1.ListConfigsResponse\x12\\\n" +
+	"\vListConfigs\x12$.cairn.cluster.v1.ListConfigsRequest\x1a%.cairn.cluster.v1.ListConfigsResponse\x12]\n" +
+	"\fDeleteConfig\x12%.cairn.cluster.v1.DeleteConfigRequest\x1a&.cairn.cluster.v1.DeleteConfigResponse\x12\\\n" +
 	"\vWatchConfig\x12$.cairn.cluster.v1.WatchConfigRequest\x1a%.cairn.cluster.v1.WatchConfigResponse0\x01\x12l\n" +
 	"\x11GetClusterVersion\x12*.cairn.cluster.v1.GetClusterVersionRequest\x1a+.cairn.cluster.v1.GetClusterVersionResponse\x12f\n" +
 	"\x0fFinalizeUpgrade\x12(.cairn.cluster.v1.FinalizeUpgradeRequest\x1a).cairn.cluster.v1.FinalizeUpgradeResponseB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
@@ -5214,16 +5215,18 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(*SetConfigRequest)(nil),          // 93: cairn.cluster.v1.SetConfigRequest
 	(*GetConfigRequest)(nil),          // 94: cairn.cluster.v1.GetConfigRequest
 	(*ListConfigsRequest)(nil),        // 95: cairn.cluster.v1.ListConfigsRequest
-	(*WatchConfigRequest)(nil),        // 96: cairn.cluster.v1.WatchConfigRequest
-	(*GetClusterVersionRequest)(nil),  // 97: cairn.cluster.v1.GetClusterVersionRequest
-	(*FinalizeUpgradeRequest)(nil),    // 98: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*ListShardsResponse)(nil),        // 99: cairn.cluster.v1.ListShardsResponse
-	(*SetConfigResponse)(nil),         // 100: cairn.cluster.v1.SetConfigResponse
-	(*GetConfigResponse)(nil),         // 101: cairn.cluster.v1.GetConfigResponse
-	(*ListConfigsResponse)(nil),       // 102: cairn.cluster.v1.ListConfigsResponse
-	(*WatchConfigResponse)(nil),       // 103: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionResponse)(nil), // 104: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeResponse)(nil),   // 105: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*DeleteConfigRequest)(nil),       // 96: cairn.cluster.v1.DeleteConfigRequest
+	(*WatchConfigRequest)(nil),        // 97: cairn.cluster.v1.WatchConfigRequest
+	(*GetClusterVersionRequest)(nil),  // 98: cairn.cluster.v1.GetClusterVersionRequest
+	(*FinalizeUpgradeRequest)(nil),    // 99: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*ListShardsResponse)(nil),        // 100: cairn.cluster.v1.ListShardsResponse
+	(*SetConfigResponse)(nil),         // 101: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 102: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 103: cairn.cluster.v1.ListConfigsResponse
+	(*DeleteConfigResponse)(nil),      // 104: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigResponse)(nil),       // 105: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 106: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 107: cairn.cluster.v1.FinalizeUpgradeResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	6,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
@@ -5325,45 +5328,47 @@ var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	93,  // 96: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
 	94,  // 97: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
 	95,  // 98: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
-	96,  // 99: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
-	97,  // 100: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
-	98,  // 101: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
-	50,  // 102: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	52,  // 103: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	54,  // 104: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	56,  // 105: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	58,  // 106: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	60,  // 107: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	67,  // 108: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	37,  // 109: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	39,  // 110: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	41,  // 111: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	43,  // 112: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	48,  // 113: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	29,  // 114: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	47,  // 115: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	36,  // 116: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	5,   // 117: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	8,   // 118: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	10,  // 119: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	12,  // 120: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	14,  // 121: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	16,  // 122: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	18,  // 123: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	20,  // 124: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	22,  // 125: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	25,  // 126: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	27,  // 127: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	99,  // 128: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	92,  // 129: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	100, // 130: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
-	101, // 131: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
-	102, // 132: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
-	103, // 133: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
-	104, // 134: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
-	105, // 135: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
-	102, // [102:136] is the sub-list for method output_type
-	68,  // [68:102] is the sub-list for method input_type
+	96,  // 99: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
+	97,  // 100: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
+	98,  // 101: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
+	99,  // 102: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
+	50,  // 103: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	52,  // 104: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	54,  // 105: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	56,  // 106: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	58,  // 107: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	60,  // 108: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	67,  // 109: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	37,  // 110: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	39,  // 111: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	41,  // 112: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	43,  // 113: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	48,  // 114: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	29,  // 115: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	47,  // 116: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	36,  // 117: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	5,   // 118: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	8,   // 119: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	10,  // 120: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	12,  // 121: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	14,  // 122: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	16,  // 123: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	18,  // 124: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	20,  // 125: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	22,  // 126: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	25,  // 127: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	27,  // 128: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	100, // 129: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	92,  // 130: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	101, // 131: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	102, // 132: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	103, // 133: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	104, // 134: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
+	105, // 135: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	106, // 136: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	107, // 137: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	103, // [103:138] is the sub-list for method output_type
+	68,  // [68:103] is the sub-list for method input_type
 	68,  // [68:68] is the sub-list for extension type_name
 	68,  // [68:68] is the sub-list for extension extendee
 	0,   // [0:68] is the sub-list for field type_name

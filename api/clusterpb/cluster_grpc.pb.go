@@ -52,6 +52,7 @@ const (
 	Cluster_SetConfig_FullMethodName         = "/cairn.cluster.v1.Cluster/SetConfig"
 	Cluster_GetConfig_FullMethodName         = "/cairn.cluster.v1.Cluster/GetConfig"
 	Cluster_ListConfigs_FullMethodName       = "/cairn.cluster.v1.Cluster/ListConfigs"
+	Cluster_DeleteConfig_FullMethodName      = "/cairn.cluster.v1.Cluster/DeleteConfig"
 	Cluster_WatchConfig_FullMethodName       = "/cairn.cluster.v1.Cluster/WatchConfig"
 	Cluster_GetClusterVersion_FullMethodName = "/cairn.cluster.v1.Cluster/GetClusterVersion"
 	Cluster_FinalizeUpgrade_FullMethodName   = "/cairn.cluster.v1.Cluster/FinalizeUpgrade"
@@ -118,6 +119,8 @@ type ClusterClient interface {
 	SetConfig(ctx context.Context, in *SetConfigRequest, opts ...grpc.CallOption) (*SetConfigResponse, error)
 	GetConfig(ctx context.Context, in *GetConfigRequest, opts ...grpc.CallOption) (*GetConfigResponse, error)
 	ListConfigs(ctx context.Context, in *ListConfigsRequest, opts ...grpc.CallOption) (*ListConfigsResponse, error)
+	// DeleteConfig deletes a document with all its versions. Nodes keep the settings that they have until they restart.
+	DeleteConfig(ctx context.Context, in *DeleteConfigRequest, opts ...grpc.CallOption) (*DeleteConfigResponse, error)
 	// WatchConfig streams the settings that this node has for a document, and each change of them.
 	WatchConfig(ctx context.Context, in *WatchConfigRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchConfigResponse], error)
 	// GetClusterVersion returns the finalized version: the oldest that may run in the cluster, and the one whose features are switched on.
@@ -462,6 +465,16 @@ func (c *clusterClient) ListConfigs(ctx context.Context, in *ListConfigsRequest,
 	return out, nil
 }
 
+func (c *clusterClient) DeleteConfig(ctx context.Context, in *DeleteConfigRequest, opts ...grpc.CallOption) (*DeleteConfigResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteConfigResponse)
+	err := c.cc.Invoke(ctx, Cluster_DeleteConfig_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterClient) WatchConfig(ctx context.Context, in *WatchConfigRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchConfigResponse], error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	stream, err := c.cc.NewStream(ctx, &Cluster_ServiceDesc.Streams[2], Cluster_WatchConfig_FullMethodName, cOpts...)
@@ -562,6 +575,8 @@ type ClusterServer interface {
 	SetConfig(context.Context, *SetConfigRequest) (*SetConfigResponse, error)
 	GetConfig(context.Context, *GetConfigRequest) (*GetConfigResponse, error)
 	ListConfigs(context.Context, *ListConfigsRequest) (*ListConfigsResponse, error)
+	// DeleteConfig deletes a document with all its versions. Nodes keep the settings that they have until they restart.
+	DeleteConfig(context.Context, *DeleteConfigRequest) (*DeleteConfigResponse, error)
 	// WatchConfig streams the settings that this node has for a document, and each change of them.
 	WatchConfig(*WatchConfigRequest, grpc.ServerStreamingServer[WatchConfigResponse]) error
 	// GetClusterVersion returns the finalized version: the oldest that may run in the cluster, and the one whose features are switched on.
@@ -670,6 +685,9 @@ func (UnimplementedClusterServer) GetConfig(context.Context, *GetConfigRequest) 
 }
 func (UnimplementedClusterServer) ListConfigs(context.Context, *ListConfigsRequest) (*ListConfigsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListConfigs not implemented")
+}
+func (UnimplementedClusterServer) DeleteConfig(context.Context, *DeleteConfigRequest) (*DeleteConfigResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteConfig not implemented")
 }
 func (UnimplementedClusterServer) WatchConfig(*WatchConfigRequest, grpc.ServerStreamingServer[WatchConfigResponse]) error {
 	return status.Error(codes.Unimplemented, "method WatchConfig not implemented")
@@ -1245,6 +1263,24 @@ func _Cluster_ListConfigs_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_DeleteConfig_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteConfigRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).DeleteConfig(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_DeleteConfig_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).DeleteConfig(ctx, req.(*DeleteConfigRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Cluster_WatchConfig_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(WatchConfigRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -1414,6 +1450,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListConfigs",
 			Handler:    _Cluster_ListConfigs_Handler,
+		},
+		{
+			MethodName: "DeleteConfig",
+			Handler:    _Cluster_DeleteConfig_Handler,
 		},
 		{
 			MethodName: "GetClusterVersion",

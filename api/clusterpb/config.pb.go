@@ -368,6 +368,94 @@ func (x *ListConfigsResponse) GetVersions() []*metapb.DocumentVersion {
 	return nil
 }
 
+type DeleteConfigRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Force         bool                   `protobuf:"varint,2,opt,name=force,proto3" json:"force,omitempty"` // also if it has a stable version
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteConfigRequest) Reset() {
+	*x = DeleteConfigRequest{}
+	mi := &file_api_clusterpb_config_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteConfigRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteConfigRequest) ProtoMessage() {}
+
+func (x *DeleteConfigRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_config_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteConfigRequest.ProtoReflect.Descriptor instead.
+func (*DeleteConfigRequest) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *DeleteConfigRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *DeleteConfigRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
+type DeleteConfigResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteConfigResponse) Reset() {
+	*x = DeleteConfigResponse{}
+	mi := &file_api_clusterpb_config_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteConfigResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteConfigResponse) ProtoMessage() {}
+
+func (x *DeleteConfigResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_config_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteConfigResponse.ProtoReflect.Descriptor instead.
+func (*DeleteConfigResponse) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{7}
+}
+
 type WatchConfigRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -378,7 +466,7 @@ type WatchConfigRequest struct {
 
 func (x *WatchConfigRequest) Reset() {
 	*x = WatchConfigRequest{}
-	mi := &file_api_clusterpb_config_proto_msgTypes[6]
+	mi := &file_api_clusterpb_config_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -390,7 +478,7 @@ func (x *WatchConfigRequest) String() string {
 func (*WatchConfigRequest) ProtoMessage() {}
 
 func (x *WatchConfigRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_config_proto_msgTypes[6]
+	mi := &file_api_clusterpb_config_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -403,7 +491,7 @@ func (x *WatchConfigRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchConfigRequest.ProtoReflect.Descriptor instead.
 func (*WatchConfigRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{6}
+	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *WatchConfigRequest) GetName() string {
@@ -431,7 +519,7 @@ type WatchConfigResponse struct {
 
 func (x *WatchConfigResponse) Reset() {
 	*x = WatchConfigResponse{}
-	mi := &file_api_clusterpb_config_proto_msgTypes[7]
+	mi := &file_api_clusterpb_config_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -443,7 +531,7 @@ func (x *WatchConfigResponse) String() string {
 func (*WatchConfigResponse) ProtoMessage() {}
 
 func (x *WatchConfigResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_config_proto_msgTypes[7]
+	mi := &file_api_clusterpb_config_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -456,7 +544,7 @@ func (x *WatchConfigResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchConfigResponse.ProtoReflect.Descriptor instead.
 func (*WatchConfigResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{7}
+	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *WatchConfigResponse) GetVersion() uint64 {
@@ -488,7 +576,7 @@ type GetClusterVersionRequest struct {
 
 func (x *GetClusterVersionRequest) Reset() {
 	*x = GetClusterVersionRequest{}
-	mi := &file_api_clusterpb_config_proto_msgTypes[8]
+	mi := &file_api_clusterpb_config_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -500,7 +588,7 @@ func (x *GetClusterVersionRequest) String() string {
 func (*GetClusterVersionRequest) ProtoMessage() {}
 
 func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_config_proto_msgTypes[8]
+	mi := &file_api_clusterpb_config_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -513,7 +601,7 @@ func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{8}
+	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{10}
 }
 
 type GetClusterVersionResponse struct {
@@ -525,7 +613,7 @@ type GetClusterVersionResponse struct {
 
 func (x *GetClusterVersionResponse) Reset() {
 	*x = GetClusterVersionResponse{}
-	mi := &file_api_clusterpb_config_proto_msgTypes[9]
+	mi := &file_api_clusterpb_config_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -537,7 +625,7 @@ func (x *GetClusterVersionResponse) String() string {
 func (*GetClusterVersionResponse) ProtoMessage() {}
 
 func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_config_proto_msgTypes[9]
+	mi := &file_api_clusterpb_config_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -550,7 +638,7 @@ func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{9}
+	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetClusterVersionResponse) GetVersion() string {
@@ -569,7 +657,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_api_clusterpb_config_proto_msgTypes[10]
+	mi := &file_api_clusterpb_config_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -581,7 +669,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_config_proto_msgTypes[10]
+	mi := &file_api_clusterpb_config_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -594,7 +682,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{10}
+	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *FinalizeUpgradeRequest) GetDryRun() bool {
@@ -614,7 +702,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_api_clusterpb_config_proto_msgTypes[11]
+	mi := &file_api_clusterpb_config_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -626,7 +714,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_config_proto_msgTypes[11]
+	mi := &file_api_clusterpb_config_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -639,7 +727,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{11}
+	return file_api_clusterpb_config_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *FinalizeUpgradeResponse) GetPrevious() string {
@@ -683,7 +771,11 @@ const file_api_clusterpb_config_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"\x88\x01\n" +
 	"\x13ListConfigsResponse\x125\n" +
 	"\tdocuments\x18\x01 \x03(\v2\x17.cairn.meta.v1.DocumentR\tdocuments\x12:\n" +
-	"\bversions\x18\x02 \x03(\v2\x1e.cairn.meta.v1.DocumentVersionR\bversions\">\n" +
+	"\bversions\x18\x02 \x03(\v2\x1e.cairn.meta.v1.DocumentVersionR\bversions\"?\n" +
+	"\x13DeleteConfigRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05force\x18\x02 \x01(\bR\x05force\"\x16\n" +
+	"\x14DeleteConfigResponse\">\n" +
 	"\x12WatchConfigRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\"g\n" +
@@ -712,7 +804,7 @@ func file_api_clusterpb_config_proto_rawDescGZIP() []byte {
 	return file_api_clusterpb_config_proto_rawDescData
 }
 
-var file_api_clusterpb_config_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_api_clusterpb_config_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_api_clusterpb_config_proto_goTypes = []any{
 	(*SetConfigRequest)(nil),          // 0: cairn.cluster.v1.SetConfigRequest
 	(*SetConfigResponse)(nil),         // 1: cairn.cluster.v1.SetConfigResponse
@@ -720,21 +812,23 @@ var file_api_clusterpb_config_proto_goTypes = []any{
 	(*GetConfigResponse)(nil),         // 3: cairn.cluster.v1.GetConfigResponse
 	(*ListConfigsRequest)(nil),        // 4: cairn.cluster.v1.ListConfigsRequest
 	(*ListConfigsResponse)(nil),       // 5: cairn.cluster.v1.ListConfigsResponse
-	(*WatchConfigRequest)(nil),        // 6: cairn.cluster.v1.WatchConfigRequest
-	(*WatchConfigResponse)(nil),       // 7: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionRequest)(nil),  // 8: cairn.cluster.v1.GetClusterVersionRequest
-	(*GetClusterVersionResponse)(nil), // 9: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeRequest)(nil),    // 10: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),   // 11: cairn.cluster.v1.FinalizeUpgradeResponse
-	(*metapb.Document)(nil),           // 12: cairn.meta.v1.Document
-	(*metapb.DocumentVersion)(nil),    // 13: cairn.meta.v1.DocumentVersion
+	(*DeleteConfigRequest)(nil),       // 6: cairn.cluster.v1.DeleteConfigRequest
+	(*DeleteConfigResponse)(nil),      // 7: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigRequest)(nil),        // 8: cairn.cluster.v1.WatchConfigRequest
+	(*WatchConfigResponse)(nil),       // 9: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionRequest)(nil),  // 10: cairn.cluster.v1.GetClusterVersionRequest
+	(*GetClusterVersionResponse)(nil), // 11: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeRequest)(nil),    // 12: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),   // 13: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*metapb.Document)(nil),           // 14: cairn.meta.v1.Document
+	(*metapb.DocumentVersion)(nil),    // 15: cairn.meta.v1.DocumentVersion
 }
 var file_api_clusterpb_config_proto_depIdxs = []int32{
-	12, // 0: cairn.cluster.v1.SetConfigResponse.document:type_name -> cairn.meta.v1.Document
-	12, // 1: cairn.cluster.v1.GetConfigResponse.document:type_name -> cairn.meta.v1.Document
-	13, // 2: cairn.cluster.v1.GetConfigResponse.version:type_name -> cairn.meta.v1.DocumentVersion
-	12, // 3: cairn.cluster.v1.ListConfigsResponse.documents:type_name -> cairn.meta.v1.Document
-	13, // 4: cairn.cluster.v1.ListConfigsResponse.versions:type_name -> cairn.meta.v1.DocumentVersion
+	14, // 0: cairn.cluster.v1.SetConfigResponse.document:type_name -> cairn.meta.v1.Document
+	14, // 1: cairn.cluster.v1.GetConfigResponse.document:type_name -> cairn.meta.v1.Document
+	15, // 2: cairn.cluster.v1.GetConfigResponse.version:type_name -> cairn.meta.v1.DocumentVersion
+	14, // 3: cairn.cluster.v1.ListConfigsResponse.documents:type_name -> cairn.meta.v1.Document
+	15, // 4: cairn.cluster.v1.ListConfigsResponse.versions:type_name -> cairn.meta.v1.DocumentVersion
 	5,  // [5:5] is the sub-list for method output_type
 	5,  // [5:5] is the sub-list for method input_type
 	5,  // [5:5] is the sub-list for extension type_name
@@ -754,7 +848,7 @@ func file_api_clusterpb_config_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_config_proto_rawDesc), len(file_api_clusterpb_config_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -32,7 +32,7 @@ name of its shard group. For other programs, see --config-file of cairn start, o
   cairn config rollout orders --wait
   cairn config status orders`,
 	}
-	c.AddCommand(newConfigLs(e), newConfigSet(e), newConfigGet(e), newConfigDiff(e), newConfigHistory(e), newConfigRollout(e), newConfigRollback(e), newConfigStatus(e))
+	c.AddCommand(newConfigLs(e), newConfigSet(e), newConfigGet(e), newConfigDiff(e), newConfigHistory(e), newConfigRollout(e), newConfigRollback(e), newConfigStatus(e), newConfigRm(e))
 	return c
 }
 
@@ -205,6 +205,19 @@ func newConfigRollback(e env) *cobra.Command {
 			return fmt.Errorf("%s has no earlier stable version: choose one with --to, or stop a running rollout with cairn op cancel", d.Name)
 		}
 		return f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_CONFIG, Document: args[0], To: cmp.Or(uint64(*to), resp.Document.Previous)}, out)
+	})
+	return c
+}
+
+func newConfigRm(e env) *cobra.Command {
+	c := documentCommand(e, "rm", "Delete a document",
+		"Delete a document with all its versions. Files stay as they are, and databases keep their settings until their node restarts.", "  cairn config rm ordres")
+	force := c.Flags().Bool("force", false, "delete it even if nodes have one of its versions")
+	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		if _, err := cl.DeleteConfig(ctx, &clusterpb.DeleteConfigRequest{Name: args[0], Force: *force}); err != nil {
+			return err
+		}
+		return out.value(map[string]string{"deleted": args[0]}, "deleted %s\n", args[0])
 	})
 	return c
 }

@@ -37,6 +37,12 @@ func (n *Node) Accept(t *metapb.Targets, age time.Duration) *metapb.RestartTarge
 		return nil
 	}
 	n.targets = t
+	for name := range n.applied { // a document that is created again must not count as a rollback
+		if !slices.ContainsFunc(t.Documents, func(d *metapb.DocumentTarget) bool { return d.Name == name }) {
+			delete(n.applied, name)
+			delete(n.failed, name)
+		}
+	}
 	if n.restarting || t.Restart == nil || base.Incarnation(t.Restart.Incarnation) != n.incarnation || age > answerLasts {
 		return nil
 	}

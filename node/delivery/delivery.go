@@ -170,6 +170,7 @@ func (d *Delivery) run() {
 		} else if err := d.cfg.Host.SetClusterVersion(base.ClusterVersion(t.ClusterVersion)); err != nil {
 			d.cfg.Logger.Warn("cannot store the cluster version", "error", err)
 		}
+		d.forgetOthers(t)
 		for _, target := range t.Documents {
 			d.apply(target)
 		}

@@ -183,6 +183,20 @@ func TestStartWithSysSkipsStoredVersion(t *testing.T) {
 	})
 }
 
+func TestDeletedDocumentIsForgotten(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, t.TempDir(), "x: 1")
+		n.tell(1, 0)
+		n.OnTargets(&metapb.Targets{Revision: 2}, 0)
+		n.revision++
+		if synctest.Wait(); len(n.storedNames()) > 0 {
+			t.Errorf("got stored documents %v, want none", n.storedNames())
+		}
+		n.tell(0, 0) // created again
+		n.want(`{"x":1}`, `{"x":1}`)
+	})
+}
+
 func TestReportsHideSecrets(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -163,6 +164,34 @@ func (d *Delivery) store(t *metapb.DocumentTarget) {
 	}
 }
 
+// forgetOthers forgets the documents that have been deleted, or whose only rollout was taken back.
+func (d *Delivery) forgetOthers(t *metapb.Targets) {
+	target := func(name string) *metapb.DocumentTarget {
+		if i := slices.IndexFunc(t.Documents, func(t *metapb.DocumentTarget) bool { return t.Name == name }); i >= 0 {
+			return t.Documents[i]
+		}
+		return nil
+	}
+	d.update(func() {
+		maps.DeleteFunc(d.documents, func(name string, _ *version) bool { return target(name) == nil })
+	})
+	for _, name := range d.storedNames() {
+		if t := target(name); t.GetVersion() == 0 && t.GetOpId() == 0 {
+			_ = os.Remove(d.path(name)) // tried again with the next targets
+		}
+	}
+}
+
+func (d *Delivery) storedNames() (names []string) {
+	files, _ := os.ReadDir(filepath.Join(d.cfg.StoreDir, "config")) // there may be none
+	for _, f := range files {
+		if name, ok := strings.CutSuffix(f.Name(), ".json"); ok {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
 // load returns the stored version of a document, or nil.
 func (d *Delivery) load(name string) *version {
 	v := &version{}
@@ -182,9 +211,7 @@ func (d *Delivery) load(name string) *version {
 // storedTargets returns the stable versions from before this start.
 func (d *Delivery) storedTargets() *metapb.Targets {
 	t := &metapb.Targets{}
-	files, _ := os.ReadDir(filepath.Dir(d.path("x"))) // there may be none
-	for _, f := range files {
-		name := strings.TrimSuffix(f.Name(), ".json")
+	for _, name := range d.storedNames() {
 		if v := d.load(name); v != nil {
 			t.Documents = append(t.Documents, &metapb.DocumentTarget{Name: name, Version: v.Number, Features: v.Features})
 		}

@@ -32,11 +32,17 @@ func (m *Manager) SetConfig(ctx context.Context, req *clusterpb.SetConfigRequest
 			return false, err
 		}
 		if doc.Latest == 0 && len(s.Documents) >= config.MaxDocuments {
-			return false, refuse(fmt.Sprintf("the cluster has %d documents, which is the limit", len(s.Documents)), "add the settings to one of them")
+			return false, refuse(fmt.Sprintf("the cluster has %d documents, which is the limit", len(s.Documents)), "delete one with cairn config rm")
 		}
 		latest, err := systable.DocumentVersion(ctx, m.cfg.Cluster, doc.Name, doc.Latest)
 		if err != nil {
 			return false, err
+		}
+		isNew := doc.Latest == 0
+		if isNew {
+			if doc.Latest, err = m.lastDeleted(ctx, doc.Name); err != nil {
+				return false, err
+			}
 		}
 		v := &metapb.DocumentVersion{Version: doc.Latest + 1, Text: req.Text, Schema: latest.Schema, Author: req.Author, Comment: req.Comment, CreatedUnixMicros: m.cfg.UnixMicros()}
 		if req.Schema != nil {
@@ -46,7 +52,7 @@ func (m *Manager) SetConfig(ctx context.Context, req *clusterpb.SetConfigRequest
 		if err != nil {
 			return false, err
 		}
-		resp = &clusterpb.SetConfigResponse{Document: doc, Unchanged: doc.Latest > 0 && v.Text == latest.Text && v.Schema == latest.Schema}
+		resp = &clusterpb.SetConfigResponse{Document: doc, Unchanged: !isNew && v.Text == latest.Text && v.Schema == latest.Schema}
 		if unused := parsed.Unused(s.Members()); len(unused) > 0 {
 			resp.Warnings = append(resp.Warnings, "no node matches the overlays "+strings.Join(unused, ", "))
 		}
@@ -60,6 +66,41 @@ func (m *Manager) SetConfig(ctx context.Context, req *clusterpb.SetConfigRequest
 		return !req.DryRun, m.pruneVersions(ctx, s, doc, t)
 	})
 	return resp, err
+}
+
+func (m *Manager) lastDeleted(ctx context.Context, name string) (uint64, error) {
+	kv, err := systable.Get(ctx, m.cfg.Cluster, systable.DeletedDocumentCounter(name))
+	if err != nil {
+		return 0, err
+	}
+	return systable.Counter(kv, 1)
+}
+
+// DeleteConfig deletes a document with all its versions. It needs force if nodes have one of them.
+func (m *Manager) DeleteConfig(ctx context.Context, name string, force bool) error {
+	if _, err := m.document(ctx, name); err != nil {
+		return err
+	}
+	return m.change(ctx, func(r *records, t *systable.Txn) (bool, error) {
+		s := r.state()
+		doc := s.Document(name)
+		switch {
+		case doc == nil:
+			return false, nil
+		case slices.ContainsFunc(s.Rollouts(), func(op *metapb.Operation) bool { return op.Rollout.Document == name }):
+			return false, refuse(name+" is being rolled out", "wait for the rollout, or cancel it: see cairn op ls")
+		case doc.Stable != 0 && !force:
+			return false, refuse(fmt.Sprintf("nodes have %s v%d, and would lose these settings when they restart", name, doc.Stable), "add --force if nothing uses it any more")
+		}
+		r.unchanged(t)
+		t.Delete(systable.DocumentKey(name))
+		t.PutCounter(systable.DeletedDocumentCounter(name), doc.Latest)
+		versions, err := systable.DocumentVersions(ctx, m.cfg.Cluster, name)
+		for _, v := range versions {
+			t.Delete(systable.DocumentVersionKey(name, v))
+		}
+		return true, err
+	})
 }
 
 // parse parses a version, and checks it against its schema for the given nodes.

@@ -103,3 +103,17 @@ func TestFinalizeComparesNodeRecords(t *testing.T) {
 	_, _, err := m.Finalize(t.Context(), false)
 	expectRefused(t, err, base.RefusedState, "n5 last ran "+base.Release)
 }
+
+func TestDeletedDocumentDoesNotReuseVersions(t *testing.T) {
+	w, m := finalizedWorld(t)
+	setConfig(t, m, "x: 1", new("required: [x]"))
+	w.set(systable.DocumentKey("db"), &metapb.Document{Name: "db", Latest: 1, Stable: 1})
+	expectRefused(t, m.DeleteConfig(t.Context(), "db", false), base.RefusedState, "nodes have db v1")
+	if err := m.DeleteConfig(t.Context(), "db", true); err != nil {
+		t.Fatal(err)
+	}
+	setConfig(t, m, "y: 1", nil)
+	if versions, err := systable.DocumentVersions(t.Context(), w, "db"); err != nil || fmt.Sprint(versions) != "[2]" {
+		t.Errorf("got versions %v, error %v; want only v2", versions, err)
+	}
+}

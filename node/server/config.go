@@ -29,6 +29,11 @@ func (s *clusterService) ListConfigs(ctx context.Context, req *clusterpb.ListCon
 	return s.cfg.node().Operations.ListConfigs(ctx, req)
 }
 
+// DeleteConfig deletes a document.
+func (s *clusterService) DeleteConfig(ctx context.Context, req *clusterpb.DeleteConfigRequest) (*clusterpb.DeleteConfigResponse, error) {
+	return &clusterpb.DeleteConfigResponse{}, s.cfg.node().Operations.DeleteConfig(ctx, req.Name, req.Force)
+}
+
 // WatchConfig streams the settings of this node.
 func (s *clusterService) WatchConfig(req *clusterpb.WatchConfigRequest, out grpc.ServerStreamingServer[clusterpb.WatchConfigResponse]) error {
 	return s.cfg.node().Delivery.Watch(out.Context(), req.Name, req.Group, out.Send)
