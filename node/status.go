@@ -197,7 +197,9 @@ func (n *Node) reading() *server.Reading {
 func (n *Node) newDelivery(m *member) *delivery.Delivery {
 	receivers := slices.Clone(n.cfg.Receivers)
 	for _, g := range m.shards.Configurable() {
-		receivers = append(receivers, delivery.Receiver{Document: cmp.Or(g.Document, g.Name), Group: g.Name, Configurable: g.Storage.(shard.Configurable)})
+		receivers = append(receivers, delivery.Receiver{
+			Document: cmp.Or(g.Document, g.Name), Group: g.Name, Configurable: g.Storage.(shard.Configurable), HandOver: m.shards.HandOverForRestart,
+		})
 	}
 	return delivery.New(delivery.Config{
 		Incarnation: n.disk.Incarnation(), StoreDir: n.cfg.StoreDir, Receivers: receivers, Process: n.cfg.Process, Host: deliveryHost{m.shards, n},

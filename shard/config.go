@@ -19,6 +19,12 @@ type Config struct {
 type Verification struct {
 	// Differences has the present value of each setting that is not as configured: changed by hand, or waiting for a restart.
 	Differences map[string]string
+	// HandOver lists the shards whose leader gets the settings only by a restart. While a rollout changes this node, Cairn hands each of them over as soon as all
+	// other voters have caught up, unless it is paused. At other times the operator chooses the moment.
+	HandOver []ID
+	// Refusal says why settings that Configure has accepted will never be in force, for example because a server does not start with them. It fails the rollout
+	// without waiting for its deadline.
+	Refusal string
 	// Features are those that this version of the database supports.
 	Features []string
 	// Problem says why the database is not healthy. It fails a rollout that has changed this node.

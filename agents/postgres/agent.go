@@ -12,6 +12,8 @@
 //	standby.go    keep a standby streaming
 //	rebuild.go    initdb, clone, rewind
 //	slots.go      replication slots
+//	settings.go   the configuration files of a server
+//	document.go   settings from Cairn, and reading them back
 //	adopt.go      take over a running server, and hand it back
 //	module/       the part of fencing that runs inside the server
 package postgres
@@ -46,8 +48,10 @@ type Agent struct {
 	password  string
 	diskBytes uint64 // size of the file system
 
-	applying sync.Mutex
-	settings atomic.Pointer[Settings]
+	applying        sync.Mutex
+	local, document Settings                 // guarded by applying
+	settings        atomic.Pointer[Settings] // local.with(document)
+
 	copyRate atomic.Int64 // bytes per second; 0: new clones wait
 
 	mu        sync.Mutex
@@ -60,8 +64,7 @@ var oldestMinor = map[int]int{15: 13, 16: 9, 17: 5}
 // Open returns the agent for cfg.Directory, which must exist. No other agent may use it, and the environment must not have libpq's variables. Open kills the
 // primaries of a previous agent, because their epochs have ended. Its standbys continue.
 func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
-	a := &Agent{cfg: cfg, log: log, instances: map[shard.ID]*instance{}}
-	a.settings.Store(&cfg.Settings)
+	a := &Agent{cfg: cfg, log: log, local: cfg.Settings, instances: map[shard.ID]*instance{}}
 	a.copyRate.Store(1 << 30)
 	entries, err := os.ReadDir(cfg.Directory)
 	if err != nil {
@@ -78,9 +81,10 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 			}
 		}
 	}
-	if err := a.inspectMachine(ctx); err != nil {
+	if err := errors.Join(a.inspectMachine(ctx), a.readDocument()); err != nil {
 		return nil, err
 	}
+	a.settings.Store(a.local.with(a.document))
 	_, err = writeFile(a.passfile(), passfileLine("*", "*", a.password))
 	return a, err
 }

@@ -45,10 +45,10 @@ type Config struct {
 	Settings `yaml:",inline"`
 }
 
-// Settings are the part of Config that can change while the agent runs.
+// Settings are the part of Config that can change while the agent runs, and that a document of Cairn can override.
 type Settings struct {
-	Parameters map[string]string `yaml:"parameters"`
-	HBA        []string          `yaml:"pg_hba"`
+	Parameters map[string]string `yaml:"parameters" json:"parameters,omitempty"`
+	HBA        []string          `yaml:"pg_hba" json:"pg_hba,omitempty"`
 }
 
 // ReadConfig reads, completes and validates a configuration file. Relative paths in it start at its directory.

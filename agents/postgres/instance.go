@@ -66,6 +66,9 @@ type observation struct {
 	activity  string // what the agent does, such as "cloning"
 	streaming bool   // it is a standby that receives the WAL of the leader
 	lag       int64  // bytes that such a standby has not replayed
+
+	healthyAt time.Time // when it last led or streamed
+	starts    int       // of the server since then, or since the agent has stopped it
 }
 
 // topic identifies a warning, so that a later one replaces it.
@@ -100,11 +103,14 @@ func newInstance(a *Agent, id shard.ID) (*instance, error) {
 	in := &instance{
 		agent: a, id: id, dir: dir, host: host, port: port, adopts: a.cfg.Adopt[id] != "", log: a.log.With("shard", id),
 		server: server{bin: a.cfg.BinDir, data: cmp.Or(a.cfg.Adopt[id], filepath.Join(dir, "data")), log: filepath.Join(dir, "server.log")},
-		calls:  semaphore.NewWeighted(1), warnings: map[topic]string{},
+		calls:  semaphore.NewWeighted(1), warnings: map[topic]string{}, observed: observation{healthyAt: time.Now()},
 	}
 	in.state.Store(st)
 	return in, nil
 }
+
+// name returns the name of the shard, such as pg/0.
+func (in *instance) name() string { return fmt.Sprintf("%s/%d", in.agent.cfg.Group, in.id) }
 
 func (in *instance) do(ctx context.Context, f func() error) error {
 	if err := in.calls.Acquire(ctx, 1); err != nil {
@@ -313,6 +319,7 @@ func (in *instance) configOption() []string {
 func (in *instance) start(ctx context.Context, options ...string) error {
 	in.log.Info("starting the server", "options", options)
 	in.lastStart, in.killed = time.Now(), false
+	in.observe(func(o *observation) { o.starts++ })
 	if err := in.server.start(ctx, append(in.configOption(), options...)); err != nil {
 		return refusal{err}
 	}
@@ -328,6 +335,7 @@ func (in *instance) stop(ctx context.Context, reason string) error {
 		in.log.Info("stopping the server", "reason", reason)
 	}
 	in.lastStart = time.Time{}
+	in.observe(func(o *observation) { o.starts = 0 })
 	return in.server.stop(ctx)
 }
 

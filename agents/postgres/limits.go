@@ -30,6 +30,10 @@ const (
 	restartAfter = 15 * time.Second
 	// startInterval separates the starts of a server that fails at once.
 	startInterval = time.Second
+	// maxStarts is the number of starts in a row after which a server that does not run counts as unable to start. One more may be for a limit that has grown.
+	maxStarts = 3
+	// unhealthyAfter is how long a server may neither lead nor stream before that fails a rollout: longer than a failover or a restart.
+	unhealthyAfter = 15 * time.Second
 	// stopTimeout limits a fast shutdown, which writes all dirty buffers. After that the server is killed.
 	stopTimeout = 30 * time.Second
 	// shutdownPatience is how long a hand-over waits for the shutdown before it ends the connections of standbys other than the successor.

@@ -26,20 +26,17 @@ func TestSettings(t *testing.T) {
 	c := startCluster(t, nil)
 	reload := func(name string, value any) {
 		t.Helper()
-		hashes := map[string]bool{}
 		for _, m := range c.machines {
 			m.parameters[name] = value
-			out, err := m.agent("reload")
+			_, err := m.agent("reload")
 			c.must(err)
-			hashes[out] = true
-		}
-		if name == "work_mem" && len(hashes) != 1 {
-			t.Errorf("the servers report different settings: %v", hashes)
 		}
 	}
 	p := c.primary()
 	reload("work_mem", "7MB")
-	p.awaitValue("show work_mem", "7MB")
+	for _, m := range c.machines {
+		m.awaitValue("show work_mem", "7MB")
+	}
 
 	p.parameters["work_mem"] = "much"
 	_, err := p.agent("reload")

@@ -159,7 +159,9 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 		}
 		followers = append(followers, f)
 	}
-	in.observe(func(o *observation) { o.Held.Position, o.Followers = at, followers })
+	in.observe(func(o *observation) {
+		o.Held.Position, o.Followers, o.healthyAt, o.starts = at, followers, time.Now(), 0
+	})
 	if !slices.EqualFunc(before.Followers, followers, func(a, b shard.Follower) bool { return a.Replica == b.Replica && a.CaughtUp == b.CaughtUp }) {
 		c.Notify()
 	}
@@ -220,10 +222,12 @@ func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restart
 	return module, err
 }
 
-// pendingRestart returns the parameters that would change if the server restarted as a primary.
+// sqlPrimaryNeedsRestart is true for a row of pg_settings that would change if the server restarted as a primary. Of the agent's options, only limits count.
+const sqlPrimaryNeedsRestart = `case when source = 'command line' then name like 'max\_%' else pending_restart end`
+
+// pendingRestart returns the names of those parameters.
 func pendingRestart(ctx context.Context, conn *pgx.Conn) (names []string, err error) {
-	err = conn.QueryRow(ctx, `
-		select array_agg(name order by name) from pg_settings where case when source = 'command line' then name like 'max\_%' else pending_restart end`).Scan(&names)
+	err = conn.QueryRow(ctx, "select array_agg(name order by name) from pg_settings where "+sqlPrimaryNeedsRestart).Scan(&names)
 	return names, err
 }
 

@@ -3,7 +3,6 @@ package postgres
 import (
 	"cmp"
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -71,36 +70,50 @@ func (s *Settings) validate() error {
 	return errors.Join(errs...)
 }
 
-// Apply makes all servers of this node use new settings, and returns a hash of the values that each healthy server reports afterwards. If PostgreSQL rejects
-// the settings, nothing changes. For parameters that need it, standbys restart later, one at a time, and a primary at its next hand-over.
-func (a *Agent) Apply(ctx context.Context, s Settings) (hashes map[shard.ID]string, err error) {
-	if err := a.checkSettings(ctx, &s); err != nil {
-		return nil, err
+// Reload replaces the settings of the configuration file. Those of the document still take precedence. If PostgreSQL rejects the result, nothing changes. For
+// parameters that need it, standbys restart later, one at a time, and a primary at its next hand-over.
+func (a *Agent) Reload(ctx context.Context, local Settings) error {
+	if err := local.validate(); err != nil {
+		return err
 	}
 	a.applying.Lock()
 	defer a.applying.Unlock()
-	previous := a.settings.Swap(&s)
-	hashes = map[shard.ID]string{}
-	for _, in := range a.all() {
-		if st := in.state.Load(); !st.hasData() || st.Paused || st.Released {
-			continue
+	return a.apply(ctx, local, a.document)
+}
+
+// apply makes all servers of this node use new settings, or none of them. a.applying is held.
+func (a *Agent) apply(ctx context.Context, local, document Settings) (err error) {
+	s := local.with(document)
+	if err := a.checkSettings(ctx, s); err != nil {
+		return err
+	}
+	previous := a.settings.Swap(s)
+	servers := slices.DeleteFunc(a.all(), func(in *instance) bool { st := in.state.Load(); return !st.hasData() || st.Paused || st.Released })
+	defer func() {
+		if err != nil {
+			a.settings.Store(previous)
+			for _, in := range servers {
+				err = errors.Join(err, in.reconfigure())
+			}
 		}
+	}()
+	for _, in := range servers {
 		if err = in.reconfigure(); err == nil && in.isHealthy() { // the others may be starting or stopping
-			hashes[in.id], err = in.hashSettings(ctx)
+			err = in.checkReload(ctx)
 		}
 		if err != nil {
-			a.settings.Store(previous) // the other copies return to them at their next upkeep
-			return nil, errors.Join(fmt.Errorf("shard %d: %w", in.id, err), in.reconfigure())
+			return fmt.Errorf("%s: %w", in.name(), err)
 		}
 	}
-	return hashes, nil
+	if err := a.writeDocument(document); err != nil {
+		return err
+	}
+	a.local, a.document = local, document
+	return nil
 }
 
 // checkSettings lets PostgreSQL parse the parameters.
 func (a *Agent) checkSettings(ctx context.Context, s *Settings) error {
-	if err := s.validate(); err != nil {
-		return err
-	}
 	dir, err := os.MkdirTemp("", "cairn-postgres")
 	if err != nil {
 		return err
@@ -124,25 +137,28 @@ func (in *instance) isHealthy() bool {
 	return in.primary.Load() != nil || in.observe(func(*observation) {}).streaming
 }
 
-// hashSettings reloads the server, and returns a hash of the managed values that it reports. It fails if the server rejects pg_hba.conf.
-func (in *instance) hashSettings(ctx context.Context) (hash string, err error) {
+// checkReload reloads the server, and returns what it rejects: a rule, or a parameter that only a library knows. If it does not answer, the error is
+// shard.ErrBusy.
+func (in *instance) checkReload(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
 	conn, err := in.connectReloaded(ctx)
 	if err != nil {
-		return "", err
+		return fmt.Errorf("%w: %w", shard.ErrBusy, err)
 	}
 	defer conn.Close(ctx)
-	var problem, values string
-	err = conn.QueryRow(ctx, `
-		select coalesce((select min(error) from pg_hba_file_rules), ''),
-		       coalesce((select string_agg(n || '=' || coalesce(current_setting(n, true), ''), E'\n' order by n) from unnest($1::text[]) n), '') ||
-		       (select array_agg((type, database, user_name, address, netmask, auth_method) order by line_number) from pg_hba_file_rules)::text`,
-		slices.Collect(maps.Keys(in.agent.settings.Load().Parameters))).Scan(&problem, &values)
-	if err == nil && problem != "" {
-		err = fmt.Errorf("pg_hba: %s", problem)
+	var problem string
+	if err := conn.QueryRow(ctx, `
+		select coalesce((select 'pg_hba: ' || min(error) from pg_hba_file_rules),
+		                (select format('parameters: invalid value for parameter "%s"', min(f.name))
+		                 from pg_file_settings f join pg_settings s on lower(s.name) = f.name
+		                 where error is not null and context <> 'postmaster' and f.name = any($1) having count(*) > 0), '')`,
+		slices.Collect(maps.Keys(in.agent.settings.Load().Parameters))).Scan(&problem); err != nil {
+		return fmt.Errorf("%w: %w", shard.ErrBusy, err)
+	} else if problem != "" {
+		return errors.New(problem)
 	}
-	return fmt.Sprintf("%x", sha256.Sum256([]byte(values))), err
+	return nil
 }
 
 // configure sets the server's role, and reloads the server if its files have changed.
@@ -188,9 +204,7 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	if st.Adopted == 0 {
 		p["listen_addresses"], p["unix_socket_directories"] = in.host, a.cfg.Directory
 	}
-	for name, value := range a.settings.Load().Parameters {
-		p[strings.ToLower(name)] = value
-	}
+	maps.Copy(p, a.settings.Load().Parameters)
 	maps.Copy(p, fixedParameters)
 	p["port"], p["primary_conninfo"], p["primary_slot_name"], p["synchronous_standby_names"] = fmt.Sprint(in.port), "", r.slot, noStandby
 	if r.primary != "" {
@@ -206,12 +220,20 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 		return p
 	}
 	if a.module != "" {
-		p["shared_preload_libraries"] = strings.TrimSuffix(`"`+a.module+`",`+p["shared_preload_libraries"], ",")
+		p["shared_preload_libraries"] = a.withModule(p["shared_preload_libraries"])
 	}
 	p["cairn.lease_file"], p["cairn.shard"], p["cairn.unverified"] = a.cfg.Socket()+".lease", fmt.Sprint(in.id), fmt.Sprint(st.Unverified)
 	p["cairn.managed"] = ""
 	p["cairn.managed"] = strings.Join(slices.Sorted(maps.Keys(p)), ",")
 	return p
+}
+
+// withModule returns a list of libraries that starts with the module, if there is one.
+func (a *Agent) withModule(libraries string) string {
+	if a.module == "" {
+		return libraries
+	}
+	return strings.TrimSuffix(`"`+a.module+`",`+libraries, ",")
 }
 
 // writeParameters updates postgresql.auto.conf. in.files is held.
@@ -233,7 +255,7 @@ func (in *instance) writeParameters(p map[string]string) (changed bool, err erro
 	}
 	if in.written = p; len(tampered) > 0 {
 		slices.Sort(tampered)
-		in.warn(aboutDrift, "reverted ALTER SYSTEM for %s: change the agent's configuration file instead", strings.Join(tampered, ", "))
+		in.warn(aboutDrift, "reverted ALTER SYSTEM for %s: change the document or the agent's configuration file instead", strings.Join(tampered, ", "))
 	}
 	return changed, nil
 }
@@ -275,15 +297,19 @@ func (in *instance) writeHBA(path string) (changed bool, err error) {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return false, err
 	}
+	return writeFile(path, in.agent.hbaRules(in.agent.settings.Load())+hbaBlock.ReplaceAllString(string(old), ""))
+}
+
+// hbaRules returns the agent's block of pg_hba.conf.
+func (a *Agent) hbaRules(s *Settings) string {
 	kind := "host"
-	if in.agent.cfg.RequireTLS {
+	if a.cfg.RequireTLS {
 		kind = "hostssl"
 	}
-	rules := slices.Concat([]string{
+	return strings.Join(slices.Concat([]string{
 		"# BEGIN cairn-postgres: change these rules in its configuration file",
-		fmt.Sprintf("local all,replication %q peer", in.agent.superuser),
-		fmt.Sprintf("%s all,replication %s %s scram-sha-256", kind, agentRole, in.agent.cfg.Peers), // fencing relies on the password: see writePassfile
+		fmt.Sprintf("local all,replication %q peer", a.superuser),
+		fmt.Sprintf("%s all,replication %s %s scram-sha-256", kind, agentRole, a.cfg.Peers), // fencing relies on the password: see writePassfile
 		fmt.Sprintf("host all,replication %s all reject", agentRole),
-	}, in.agent.settings.Load().HBA, []string{"# END cairn-postgres\n"})
-	return writeFile(path, strings.Join(rules, "\n")+hbaBlock.ReplaceAllString(string(old), ""))
+	}, s.HBA, []string{"# END cairn-postgres\n"}), "\n")
 }

@@ -169,6 +169,7 @@ func (s *standby) sample(ctx context.Context) bool {
 	s.observe(func(o *observation) {
 		o.activity, o.streaming = "connecting", streaming && s.state.Load().Phase == whole
 		if streaming {
+			o.healthyAt, o.starts = time.Now(), 0
 			o.lag = max(0, int64(r.Heard-r.Replayed))
 			o.Held.Position, o.Held.Heard = shard.Position{Epoch: r.Timeline, Offset: r.Flushed}, shard.Position{Epoch: r.Timeline, Offset: r.Heard}
 		}
@@ -313,6 +314,11 @@ func (s *standby) onStreaming(ctx context.Context) error {
 	return nil
 }
 
+// sqlStandbyNeedsRestart is true for a row s of pg_settings that would change if a standby restarted. A limit that standbyOptions has raised can only grow.
+const sqlStandbyNeedsRestart = `pending_restart and (source <> 'command line' or exists (
+	select from pg_file_settings f
+	where f.name = s.name and f.sourcefile like '%/postgresql.auto.conf' and substring(f.setting from '^\d+$')::numeric > substring(s.setting from '^\d+$')::numeric))`
+
 // upkeep repairs settings and slots, and restarts the server if they need that.
 func (s *standby) upkeep(task context.Context) error {
 	ctx, cancel := context.WithTimeout(task, queryTimeout)
@@ -328,7 +334,7 @@ func (s *standby) upkeep(task context.Context) error {
 	// A server pauses its replay if the primary has raised a limit above its own. When resumed, it exits, and standbyOptions raises the limit.
 	var pending bool
 	if err := local.QueryRow(ctx, `
-		select exists (select from pg_settings where pending_restart and source <> 'command line'),
+		select exists (select from pg_settings s where `+sqlStandbyNeedsRestart+`),
 		       case when pg_is_wal_replay_paused() then pg_wal_replay_resume() end`).Scan(&pending, nil); err != nil {
 		return err
 	}
@@ -346,7 +352,7 @@ func (s *standby) upkeep(task context.Context) error {
 	if ok, err := s.lockRestart(ctx, leader, mayRestart && (pending || len(slots) > 0)); !ok {
 		return err
 	}
-	s.agent.applying.Lock() // the Apply that has caused the restart may still be checking the server
+	s.agent.applying.Lock() // the apply that has caused the restart may still be checking the server
 	s.observe(func(o *observation) { o.streaming = false })
 	s.agent.applying.Unlock()
 	if err := s.stop(task, "settings or logical slots need a restart"); err != nil {

@@ -2085,6 +2085,8 @@ type VerifyResponse struct {
 	Problem       string                 `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`
 	Requests      uint64                 `protobuf:"varint,4,opt,name=requests,proto3" json:"requests,omitempty"`
 	Errors        uint64                 `protobuf:"varint,5,opt,name=errors,proto3" json:"errors,omitempty"`
+	HandOver      []uint32               `protobuf:"varint,6,rep,packed,name=hand_over,json=handOver,proto3" json:"hand_over,omitempty"` // shards
+	Refusal       string                 `protobuf:"bytes,7,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2152,6 +2154,20 @@ func (x *VerifyResponse) GetErrors() uint64 {
 		return x.Errors
 	}
 	return 0
+}
+
+func (x *VerifyResponse) GetHandOver() []uint32 {
+	if x != nil {
+		return x.HandOver
+	}
+	return nil
+}
+
+func (x *VerifyResponse) GetRefusal() string {
+	if x != nil {
+		return x.Refusal
+	}
+	return ""
 }
 
 var File_api_agentpb_agent_proto protoreflect.FileDescriptor
@@ -2286,13 +2302,15 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06config\x18\x01 \x01(\v2\x16.cairn.agent.v1.ConfigR\x06config\"\x13\n" +
 	"\x11ConfigureResponse\"?\n" +
 	"\rVerifyRequest\x12.\n" +
-	"\x06config\x18\x01 \x01(\v2\x16.cairn.agent.v1.ConfigR\x06config\"\x8d\x02\n" +
+	"\x06config\x18\x01 \x01(\v2\x16.cairn.agent.v1.ConfigR\x06config\"\xc4\x02\n" +
 	"\x0eVerifyResponse\x12Q\n" +
 	"\vdifferences\x18\x01 \x03(\v2/.cairn.agent.v1.VerifyResponse.DifferencesEntryR\vdifferences\x12\x1a\n" +
 	"\bfeatures\x18\x02 \x03(\tR\bfeatures\x12\x18\n" +
 	"\aproblem\x18\x03 \x01(\tR\aproblem\x12\x1a\n" +
 	"\brequests\x18\x04 \x01(\x04R\brequests\x12\x16\n" +
-	"\x06errors\x18\x05 \x01(\x04R\x06errors\x1a>\n" +
+	"\x06errors\x18\x05 \x01(\x04R\x06errors\x12\x1b\n" +
+	"\thand_over\x18\x06 \x03(\rR\bhandOver\x12\x18\n" +
+	"\arefusal\x18\a \x01(\tR\arefusal\x1a>\n" +
 	"\x10DifferencesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x012\xba\t\n" +

@@ -8,12 +8,10 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"maps"
 	"net"
 	"net/http"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"syscall"
 	"text/tabwriter"
@@ -21,7 +19,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/agents/postgres"
-	"github.com/cairndb/cairn/shard"
 )
 
 // This file has the commands that talk to a running agent. They use HTTP on a Unix socket, which only its user and root can open.
@@ -49,7 +46,7 @@ func controlHandler(a *postgres.Agent) http.Handler {
 		if err := json.NewDecoder(req.Body).Decode(&s); err != nil {
 			return nil, err
 		}
-		return a.Apply(req.Context(), s)
+		return nil, a.Reload(req.Context(), s)
 	})
 	return mux
 }
@@ -119,18 +116,15 @@ func newReload() *cobra.Command {
 	return withConfig(&cobra.Command{
 		Use:   "reload FILE",
 		Short: "Apply the parameters and pg_hba of the file to this node's servers",
-		Long: `Apply the parameters and pg_hba of the file to this node's servers, and print a hash of the values that each one reports. If PostgreSQL rejects
+		Long: `Apply the parameters and pg_hba of the file to this node's servers. Those from cairn config rollout still take precedence. If PostgreSQL rejects
 them, nothing changes. Other keys of the file take effect when the agent restarts.
 
 For parameters that need a restart, the standbys restart one at a time. A primary restarts when it hands over: cairn shard transfer.`,
 	}, func(ctx context.Context, cfg postgres.Config) error {
-		var hashes map[shard.ID]string
-		if err := control(ctx, cfg, "/settings", cfg.Settings, &hashes); err != nil {
+		if err := control(ctx, cfg, "/settings", cfg.Settings, nil); err != nil {
 			return err
 		}
-		for _, id := range slices.Sorted(maps.Keys(hashes)) {
-			fmt.Printf("%s/%d reloaded, settings %.12s\n", cfg.Group, id, hashes[id])
-		}
+		fmt.Println("reloaded the servers of", cfg.Group)
 		return nil
 	})
 }

@@ -109,3 +109,21 @@ func EncodeConfig(c shard.Config) *agentpb.Config {
 func DecodeConfig(c *agentpb.Config) shard.Config {
 	return shard.Config{Version: c.GetVersion(), Settings: c.GetSettings(), Features: c.GetFeatures()}
 }
+
+// EncodeVerification returns the message for v.
+func EncodeVerification(v shard.Verification) *agentpb.VerifyResponse {
+	m := &agentpb.VerifyResponse{Differences: v.Differences, Refusal: v.Refusal, Features: v.Features, Problem: v.Problem, Requests: v.Requests, Errors: v.Errors}
+	for _, id := range v.HandOver {
+		m.HandOver = append(m.HandOver, uint32(id))
+	}
+	return m
+}
+
+// DecodeVerification is the inverse of EncodeVerification.
+func DecodeVerification(m *agentpb.VerifyResponse) shard.Verification {
+	v := shard.Verification{Differences: m.Differences, Refusal: m.Refusal, Features: m.Features, Problem: m.Problem, Requests: m.Requests, Errors: m.Errors}
+	for _, id := range m.HandOver {
+		v.HandOver = append(v.HandOver, shard.ID(id))
+	}
+	return v
+}

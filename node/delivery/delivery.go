@@ -4,6 +4,7 @@
 //	delivery.go   the loop; start here
 //	documents.go  applying a document, and watching it
 //	inspect.go    the report
+//	handover.go   leaders that need a restart for their settings
 //	file.go       a receiver that keeps a file current
 package delivery
 
@@ -30,6 +31,8 @@ type Receiver struct {
 	Document string
 	Group    string // selects an overlay; may be empty
 	shard.Configurable
+	// HandOver starts to hand over shards of the group, if possible to preferred nodes. It is nil for a receiver without shards.
+	HandOver func(ctx context.Context, group string, ids []shard.ID, preferred func(node uint64) bool)
 }
 
 // Process restarts the process that runs the node.

@@ -41,14 +41,14 @@ func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
 	}
 	for i, r := range d.cfg.Receivers {
 		if status := statuses[r.Document]; status != nil || len(t.Rollouts) > 0 {
-			d.verify(i, cmp.Or(status, &metapb.DocumentStatus{}), report)
+			d.verify(i, t, cmp.Or(status, &metapb.DocumentStatus{}), report)
 		}
 	}
 	return report
 }
 
 // verify adds what a receiver reads back to the status of its document, and to the report.
-func (d *Delivery) verify(i int, status *metapb.DocumentStatus, report *metapb.NodeReport) {
+func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatus, report *metapb.NodeReport) {
 	r := d.cfg.Receivers[i]
 	v := d.current(r.Document)
 	c, secrets, err := d.resolve(v, r)
@@ -84,6 +84,14 @@ func (d *Delivery) verify(i int, status *metapb.DocumentStatus, report *metapb.N
 		}
 	}
 	status.Differences = clipAll(status.Differences, maxItems)
+	for _, target := range t.Documents {
+		if target.Name == r.Document && target.Version == v.Number && target.OpId != 0 { // only a version that is being tried out can be the cause
+			status.Refusal = cmp.Or(status.Refusal, clip(secrets.Hide(got.Refusal)))
+		}
+	}
+	if len(got.HandOver) > 0 {
+		d.handOver(r, t, v.Number, got.HandOver)
+	}
 	report.Problem = cmp.Or(report.Problem, clip(secrets.Hide(got.Problem)))
 	if last, ok := d.counters[i]; ok && got.Requests > last.Requests && got.Errors >= last.Errors {
 		report.ErrorRate = max(report.ErrorRate, min(1, float64(got.Errors-last.Errors)/float64(got.Requests-last.Requests)))

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/shard"
 )
@@ -58,6 +59,28 @@ func (s *Shards) Problem() (problem string) {
 	return problem
 }
 
+// HandOverForRestart starts to hand over shards of a group, so that their copies on this node can restart. It skips a shard unless all other voters have caught
+// up, because the copy may not return. A successor on a preferred node is chosen if there is one.
+func (s *Shards) HandOverForRestart(ctx context.Context, group string, ids []shard.ID, preferred func(node uint64) bool) {
+	for _, id := range ids {
+		if c := s.owner(name{group, id}); c != nil {
+			s.startHandOver(ctx, c, func(able []*metapb.Replica, others int) []*metapb.Replica {
+				return restartSuccessors(able, others, preferred)
+			})
+		}
+	}
+}
+
+func restartSuccessors(able []*metapb.Replica, others int, preferred func(node uint64) bool) []*metapb.Replica {
+	if len(able) < others {
+		return nil
+	}
+	if best := slices.DeleteFunc(slices.Clone(able), func(r *metapb.Replica) bool { return !preferred(r.NodeId) }); len(best) > 0 {
+		return best
+	}
+	return able
+}
+
 // Configure implements shard.Configurable. An agent that is not attached gets the settings when it attaches.
 func (a *agent) Configure(ctx context.Context, c shard.Config) error {
 	a.configuring.Lock()
@@ -85,7 +108,7 @@ func (a *agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 	if err != nil {
 		return shard.Verification{}, errors.New(reasonOf(err))
 	}
-	return shard.Verification{Differences: resp.Differences, Features: resp.Features, Problem: resp.Problem, Requests: resp.Requests, Errors: resp.Errors}, nil
+	return agentwire.DecodeVerification(resp), nil
 }
 
 // publish makes a new session the current one, and gives the agent its settings again, because it may have restarted. Copies do not lead meanwhile.

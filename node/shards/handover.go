@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
@@ -146,7 +147,7 @@ func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
 	for ctx.Err() == nil {
 		left := false
 		for _, c := range copies() {
-			left = s.startHandOver(ctx, c) || left
+			left = s.startHandOver(ctx, c, nil) || left
 		}
 		if !left {
 			return
@@ -159,8 +160,8 @@ func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
 }
 
 // startHandOver hands a shard over to any voter whose copy has caught up, and reports whether a hand-over is in progress. The choice spreads the shards of a
-// node over the others.
-func (s *Shards) startHandOver(ctx context.Context, c *localCopy) bool {
+// node over the others. narrow, unless it is nil, selects among those voters; it also gets the number of all other voters.
+func (s *Shards) startHandOver(ctx context.Context, c *localCopy, narrow func(able []*metapb.Replica, others int) []*metapb.Replica) bool {
 	st, _ := s.store.State(c.id)
 	if st.Role != raftgroup.Leader {
 		return false
@@ -179,12 +180,19 @@ func (s *Shards) startHandOver(ctx context.Context, c *localCopy) bool {
 	if err != nil {
 		return false
 	}
-	var able []base.ReplicaID
+	var able []*metapb.Replica
+	others := 0
 	for _, r := range view.Descriptor.Replicas {
 		id := base.ReplicaID(r.ReplicaId)
-		if inNew, _ := desc.Votes(r.Role); inNew && id != st.Replica && s.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) {
-			able = append(able, id)
+		if inNew, _ := desc.Votes(r.Role); !inNew || id == st.Replica {
+			continue
+		}
+		if others++; s.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) {
+			able = append(able, r)
 		}
 	}
-	return len(able) > 0 && s.HandOver(c.id, able[int(c.shard)%len(able)])
+	if narrow != nil {
+		able = narrow(able, others)
+	}
+	return len(able) > 0 && s.HandOver(c.id, base.ReplicaID(able[int(c.shard)%len(able)].ReplicaId))
 }

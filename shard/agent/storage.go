@@ -141,5 +141,5 @@ func (a *server) Verify(ctx context.Context, req *agentpb.VerifyRequest) (*agent
 		return a.UnimplementedAgentServer.Verify(ctx, req)
 	}
 	v, err := c.Verify(ctx, agentwire.DecodeConfig(req.Config))
-	return &agentpb.VerifyResponse{Differences: v.Differences, Features: v.Features, Problem: v.Problem, Requests: v.Requests, Errors: v.Errors}, err
+	return agentwire.EncodeVerification(v), err
 }

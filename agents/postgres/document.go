@@ -1,0 +1,223 @@
+package postgres
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Documents
+//
+// Cairn rolls out a document with the keys of Settings, which is layered over the configuration file. Its author may administer the cluster, but may have no
+// account on its machines or in the database. So a document cannot run a program, name a file, or admit a client without credentials.
+
+var (
+	// machineParameter matches the parameters that name programs, files or addresses, or set the permissions of files.
+	machineParameter = regexp.MustCompile(
+		`(command|library|file|filename|file_mode|[_.]dir|directory|_path)$|^(unix_socket_.*|listen_addresses|jit_provider|oauth_validator_libraries)$`)
+	// installedLibraries matches a list of libraries without directories.
+	installedLibraries = regexp.MustCompile(`^[\w, -]*$`)
+	// documentRule matches a rule of pg_hba.conf that asks for a password or a certificate, or rejects, and that includes no file.
+	documentRule = regexp.MustCompile(`^(local|host\w*)([ \t]+[^\s\x00@#"\\=]+){2,4}[ \t]+(scram-sha-256|md5|cert|reject)([ \t]+(clientcert|clientname|map)=[\w-]+)*$`)
+)
+
+// parseDocument returns the settings of a document. Its errors quote no values, which may be secrets.
+func parseDocument(text []byte) (s Settings, err error) {
+	var doc struct {
+		Parameters map[string]any `json:"parameters"`
+		HBA        []string       `json:"pg_hba"`
+	}
+	d := json.NewDecoder(bytes.NewReader(text))
+	d.DisallowUnknownFields()
+	d.UseNumber()
+	if err := d.Decode(&doc); err != nil && len(text) > 0 {
+		return s, fmt.Errorf("want the keys parameters (names with values) and pg_hba (a list of rules): %w", err)
+	}
+	s = Settings{Parameters: map[string]string{}, HBA: doc.HBA}
+	var errs []error
+	for _, key := range slices.Sorted(maps.Keys(doc.Parameters)) {
+		name, value := strings.ToLower(key), doc.Parameters[key]
+		switch value.(type) {
+		case string, json.Number, bool:
+			s.Parameters[name] = fmt.Sprint(value)
+		default:
+			errs = append(errs, fmt.Errorf("parameters: %s needs a string, a number or a boolean", name))
+		}
+		if machineParameter.MatchString(name) && name != "search_path" || strings.HasSuffix(name, "_libraries") && !installedLibraries.MatchString(s.Parameters[name]) {
+			errs = append(errs, fmt.Errorf("parameters: %s gives access to the machine: set it in the agent's configuration file", name))
+		}
+	}
+	for i, rule := range s.HBA {
+		if !documentRule.MatchString(rule) {
+			errs = append(errs, fmt.Errorf("pg_hba: rule %d is not a plain rule with scram-sha-256, md5, cert or reject: put it in the agent's configuration file", i+1))
+		}
+	}
+	return s, cmp.Or(s.validate(), errors.Join(errs...))
+}
+
+// with returns s with a document layered over it: its parameters replace those of the same name, and its rules come first. All names are in lower case.
+func (s *Settings) with(document Settings) *Settings {
+	out := &Settings{Parameters: map[string]string{}, HBA: slices.Concat(document.HBA, s.HBA)}
+	for _, layer := range []map[string]string{s.Parameters, document.Parameters} {
+		for name, value := range layer {
+			out.Parameters[strings.ToLower(name)] = value
+		}
+	}
+	return out
+}
+
+// documentFile keeps the document for the next agent, which may write the files of its servers before Cairn has sent the document again.
+func (a *Agent) documentFile() string { return filepath.Join(a.cfg.Directory, "document.json") }
+
+func (a *Agent) readDocument() error {
+	text, err := os.ReadFile(a.documentFile())
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	} else if err == nil {
+		err = json.Unmarshal(text, &a.document)
+	}
+	if err != nil {
+		return fmt.Errorf("read %s: %w", a.documentFile(), err)
+	}
+	return nil
+}
+
+func (a *Agent) writeDocument(document Settings) error {
+	text, err := json.Marshal(document)
+	if err == nil {
+		_, err = writeFile(a.documentFile(), string(text)+"\n")
+	}
+	return err
+}
+
+// Configure implements shard.Configurable. It leaves the servers of paused shards alone.
+func (a *Agent) Configure(ctx context.Context, c shard.Config) error {
+	if len(c.Features) > 0 {
+		return fmt.Errorf("unknown feature %s: the PostgreSQL agent has none", c.Features[0])
+	}
+	document, err := parseDocument(c.Settings)
+	if err != nil {
+		return err
+	}
+	a.applying.Lock()
+	defer a.applying.Unlock()
+	if maps.Equal(document.Parameters, a.document.Parameters) && slices.Equal(document.HBA, a.document.HBA) {
+		return nil // as after most attachments, for which the copies wait
+	}
+	if err = a.apply(ctx, a.local, document); err == nil {
+		a.log.Info("applied the document", "version", c.Version)
+	} else if ctx.Err() != nil {
+		err = errors.Join(shard.ErrBusy, err)
+	}
+	return err
+}
+
+// Verify implements shard.Configurable. It fails while a server is between two roles, and reports a problem if that lasts.
+func (a *Agent) Verify(ctx context.Context, c shard.Config) (shard.Verification, error) {
+	v := shard.Verification{Differences: map[string]string{}}
+	document, err := parseDocument(c.Settings)
+	if err != nil {
+		return v, err
+	}
+	a.applying.Lock()
+	defer a.applying.Unlock()
+	var unknown error
+	for _, in := range a.all() {
+		st, o := in.state.Load(), in.observe(func(*observation) {})
+		switch {
+		case st.Phase != whole || st.Released: // a new copy starts with the present settings
+		case in.isHealthy():
+			if err := in.verify(ctx, a.local.with(document), &v); err != nil {
+				unknown = fmt.Errorf("%s: %w", in.name(), err)
+			}
+		case o.starts >= maxStarts && !in.server.running():
+			v.Differences[in.name()], v.Problem = "stopped", in.name()+" does not start"
+			v.Refusal = fmt.Sprintf("%s: %v", v.Problem, in.server.exitError(startFailure))
+		case time.Since(o.healthyAt) > unhealthyAfter && !st.Paused:
+			v.Differences[in.name()], v.Problem = in.report().State, in.name()+" neither leads nor streams"
+		default:
+			unknown = fmt.Errorf("%s is %s", in.name(), in.report().State)
+		}
+	}
+	if v.Problem != "" {
+		return v, nil
+	}
+	return v, unknown
+}
+
+// verify adds to v how a healthy server differs from the settings.
+func (in *instance) verify(ctx context.Context, want *Settings, v *shard.Verification) error {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	conn, err := in.connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer conn.Close(ctx)
+	if err := checkConfigFiles(ctx, conn); err != nil {
+		return err
+	}
+	st, leads := in.state.Load(), in.primary.Load() != nil
+	parameters := maps.Clone(want.Parameters)
+	if libraries, ok := parameters["shared_preload_libraries"]; ok {
+		parameters["shared_preload_libraries"] = in.agent.withModule(libraries)
+	}
+	differences, err := queryDifferences(ctx, conn, parameters, leads)
+	if err != nil {
+		return err
+	}
+	for _, d := range differences {
+		if st.Paused {
+			d.Value += " (" + in.name() + " is paused)"
+		} else if d.NeedsRestart {
+			d.Value += " (until " + in.name() + " restarts)"
+		}
+		v.Differences["parameters."+d.Name] = d.Value
+	}
+	if leads && slices.ContainsFunc(differences, func(d difference) bool { return d.NeedsRestart }) {
+		v.HandOver = append(v.HandOver, in.id)
+	}
+	rules, err := os.ReadFile(cmp.Or(st.HBAFile, in.server.path("pg_hba.conf")))
+	if !strings.HasPrefix(string(rules), in.agent.hbaRules(want)) {
+		v.Differences["pg_hba"] = "(other rules)"
+	}
+	return err
+}
+
+// difference is a parameter that does not have the configured value.
+type difference struct {
+	Name, Value  string
+	NeedsRestart bool
+}
+
+// queryDifferences returns the parameters that differ from those wanted, and all that wait for a restart.
+//
+// It compares the text that the server reads from its files, so that units, the server's spelling of a value and the options of this session do not matter.
+// The server has loaded that text, because each change is followed by a reload, unless it reports that the running value differs: pending_restart.
+func queryDifferences(ctx context.Context, conn *pgx.Conn, want map[string]string, leads bool) ([]difference, error) {
+	needsRestart := sqlStandbyNeedsRestart
+	if leads {
+		needsRestart = sqlPrimaryNeedsRestart
+	}
+	return queryAll[difference](ctx, conn, `
+		with running as (select lower(name) name, current_setting(name) shown, `+needsRestart+` restart from pg_settings s),
+		     file as (select distinct on (lower(name)) lower(name) name, setting from pg_file_settings order by lower(name), seqno desc)
+		select name, coalesce(case when restart then shown end, setting, shown, '(not set)'), restart is true
+		from jsonb_each_text($1) wanted(name, value) left join file using (name) full join running using (name)
+		where restart or value is not null and value is distinct from setting`, want)
+}
