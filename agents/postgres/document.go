@@ -192,9 +192,15 @@ func (in *instance) verify(ctx context.Context, want *Settings, v *shard.Verific
 	if leads && slices.ContainsFunc(differences, func(d difference) bool { return d.NeedsRestart }) {
 		v.HandOver = append(v.HandOver, in.id)
 	}
-	rules, err := os.ReadFile(cmp.Or(st.HBAFile, in.server.path("pg_hba.conf")))
-	if !strings.HasPrefix(string(rules), in.agent.hbaRules(want)) {
-		v.Differences["pg_hba"] = "(other rules)"
+	return in.verifyRules(ctx, conn, want, v)
+}
+
+// verifyRules checks that pg_hba.conf starts with the wanted rules. If any line is invalid, the server keeps its previous ones.
+func (in *instance) verifyRules(ctx context.Context, conn *pgx.Conn, want *Settings, v *shard.Verification) error {
+	var rules, problem string
+	err := conn.QueryRow(ctx, "select pg_read_file(current_setting('hba_file')), coalesce(min(error), '') from pg_hba_file_rules").Scan(&rules, &problem)
+	if err == nil && (problem != "" || !strings.HasPrefix(rules, in.agent.hbaRules(want))) {
+		v.Differences["pg_hba"] = "(" + cmp.Or(problem, "other rules") + ")"
 	}
 	return err
 }

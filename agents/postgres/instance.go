@@ -68,7 +68,7 @@ type observation struct {
 	lag       int64  // bytes that such a standby has not replayed
 
 	healthyAt time.Time // when it last led or streamed
-	starts    int       // of the server since then, or since the agent has stopped it
+	starts    int       // of the server since then; a planned stop or new settings reset it
 }
 
 // topic identifies a warning, so that a later one replaces it.

@@ -108,6 +108,9 @@ func (a *Agent) apply(ctx context.Context, local, document Settings) (err error)
 	if err := a.writeDocument(document); err != nil {
 		return err
 	}
+	for _, in := range servers {
+		in.observe(func(o *observation) { o.starts = 0 }) // the new settings may be the cure
+	}
 	a.local, a.document = local, document
 	return nil
 }
