@@ -75,7 +75,7 @@ type node struct {
 func startNode(t *testing.T, dir string, versions ...string) *node {
 	n := &node{t: t, versions: versions, a: &database{}, b: &database{refuses: "bad"}}
 	n.Delivery = New(Config{Incarnation: 1, StoreDir: dir, Host: n, Sys: n, Logger: slog.New(slog.DiscardHandler),
-		Receivers: []Receiver{{"db", "a", n.a}, {"db", "b", n.b}}})
+		Receivers: []Receiver{{Document: "db", Group: "a", Configurable: n.a}, {Document: "db", Group: "b", Configurable: n.b}}})
 	n.Start()
 	t.Cleanup(n.Stop)
 	return n
@@ -143,6 +143,33 @@ func TestRollbackReachesDatabaseThatWasAhead(t *testing.T) {
 		n.b.set(func() { n.b.busy = false })
 		n.tell(1, 0)
 		n.want(`{"x":1}`, `{"x":1}`)
+	})
+}
+
+// A database in another process keeps its settings while the node restarts.
+func TestFirstVersionIsRolledBackAfterRestart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		first := startNode(t, dir, "x: 1")
+		first.tell(1, 7)
+		first.Stop()
+		n := startNode(t, dir, "x: 1")
+		n.a.set(func() { n.a.settings = first.a.settings })
+		n.tell(0, 0)
+		n.want("{}", "{}")
+	})
+}
+
+func TestRefusalOfRunningDatabaseConcernsOnlyRollout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, t.TempDir(), "x: 1", "x: 2")
+		n.a.set(func() { n.a.verdict.Refusal = "does not start" })
+		if s := n.tell(2, 7); s.Refusal != "does not start" {
+			t.Errorf("got %v, want the refusal", s)
+		}
+		if s := n.tell(1, 0); s.Refusal != "" {
+			t.Errorf("stable version: got %v, want no refusal", s)
+		}
 	})
 }
 

@@ -47,13 +47,19 @@ func (d *Delivery) current(name string) *version {
 func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	var needed bool
 	var before *metapb.DocumentStatus
-	if d.update(func() { needed, before = d.core.Needs(t), d.core.Status(t) }); !needed {
+	if d.update(func() { needed, before = d.core.Needs(t), d.core.Status(t) }); !needed && !d.mustUndo(t, before) {
 		d.store(t)
 		return
 	}
 	v, err := d.fetch(t)
+	if err == nil && t.Version > 0 {
+		d.mark(t.Name, true)
+	}
 	if err == nil {
 		err = d.configure(t.Name, v)
+	}
+	if err == nil && t.Version == 0 {
+		d.mark(t.Name, false)
 	}
 	if err == nil {
 		d.update(func() {
@@ -76,6 +82,31 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	if refused && reason != before.Pending && d.ctx.Err() == nil {
 		d.record("refused %s v%d: %s", t.Name, t.Version, reason)
 	}
+}
+
+// marker is a file that exists while the receivers may have a version of a document. Those in other processes keep it when the node restarts.
+func (d *Delivery) marker(document string) string { return d.path(document) + ".delivered" }
+
+func (d *Delivery) mark(document string, delivered bool) {
+	path := d.marker(document)
+	var err error
+	if delivered {
+		err = errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), renameio.WriteFile(path, nil, 0o600))
+	} else {
+		err = os.RemoveAll(path)
+	}
+	if err != nil {
+		d.cfg.Logger.Warn("cannot record the delivery of a document", "document", document, "error", err)
+	}
+}
+
+// mustUndo reports whether the first version of a document was delivered before this start, and has been rolled back since.
+func (d *Delivery) mustUndo(t *metapb.DocumentTarget, status *metapb.DocumentStatus) bool {
+	if t.Version > 0 || status.Refusal != "" {
+		return false
+	}
+	_, err := os.Stat(d.marker(t.Name))
+	return err == nil
 }
 
 // fallback returns the last version that all receivers took, possibly before this start.
