@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/config"
 	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/systable"
@@ -79,6 +80,7 @@ type Delivery struct {
 	wg     sync.WaitGroup
 
 	counters map[int]shard.Verification // the last one of each receiver; used only by run
+	secrets  config.Secrets             // of all receivers at the last inspection; used only by run
 
 	mu             sync.Mutex
 	core           *rollout.Node
@@ -170,10 +172,12 @@ func (d *Delivery) run() {
 		t := d.Targets()
 		if t == nil {
 			t = d.storedTargets()
-		} else if err := d.cfg.Host.SetClusterVersion(base.ClusterVersion(t.ClusterVersion)); err != nil {
-			d.cfg.Logger.Warn("cannot store the cluster version", "error", err)
+		} else {
+			d.forgetOthers(t)
+			if err := d.cfg.Host.SetClusterVersion(base.ClusterVersion(t.ClusterVersion)); err != nil {
+				d.cfg.Logger.Warn("cannot store the cluster version", "error", err)
+			}
 		}
-		d.forgetOthers(t)
 		for _, target := range t.Documents {
 			d.apply(target)
 		}

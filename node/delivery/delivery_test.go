@@ -216,8 +216,8 @@ func TestDeletedDocumentIsForgotten(t *testing.T) {
 		n.tell(1, 0)
 		n.OnTargets(&metapb.Targets{Revision: 2}, 0)
 		n.revision++
-		if synctest.Wait(); len(n.storedNames()) > 0 {
-			t.Errorf("got stored documents %v, want none", n.storedNames())
+		if synctest.Wait(); len(n.storedNames("")) > 0 {
+			t.Errorf("got stored documents %v, want none", n.storedNames(""))
 		}
 		n.tell(0, 0) // created again
 		n.want(`{"x":1}`, `{"x":1}`)

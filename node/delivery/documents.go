@@ -206,17 +206,23 @@ func (d *Delivery) forgetOthers(t *metapb.Targets) {
 	d.update(func() {
 		maps.DeleteFunc(d.documents, func(name string, _ *version) bool { return target(name) == nil })
 	})
-	for _, name := range d.storedNames() {
+	for _, name := range d.storedNames(".json") {
 		if t := target(name); t.GetVersion() == 0 && t.GetOpId() == 0 {
 			_ = os.Remove(d.path(name)) // tried again with the next targets
 		}
 	}
+	for _, name := range d.storedNames(".json.delivered") {
+		if target(name) == nil {
+			d.mark(name, false)
+		}
+	}
 }
 
-func (d *Delivery) storedNames() (names []string) {
+// storedNames returns the documents that have a file with a suffix.
+func (d *Delivery) storedNames(suffix string) (names []string) {
 	files, _ := os.ReadDir(filepath.Join(d.cfg.StoreDir, "config")) // there may be none
 	for _, f := range files {
-		if name, ok := strings.CutSuffix(f.Name(), ".json"); ok {
+		if name, ok := strings.CutSuffix(f.Name(), suffix); ok {
 			names = append(names, name)
 		}
 	}
@@ -242,7 +248,7 @@ func (d *Delivery) load(name string) *version {
 // storedTargets returns the stable versions from before this start.
 func (d *Delivery) storedTargets() *metapb.Targets {
 	t := &metapb.Targets{}
-	for _, name := range d.storedNames() {
+	for _, name := range d.storedNames(".json") {
 		if v := d.load(name); v != nil {
 			t.Documents = append(t.Documents, &metapb.DocumentTarget{Name: name, Version: v.Number, Features: v.Features})
 		}

@@ -24,7 +24,7 @@ import (
 func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
 	report := &metapb.NodeReport{Revision: t.Revision, Checks: make([]*metapb.CheckResult, len(t.Checks))}
 	var checks sync.WaitGroup
-	defer checks.Wait()
+	d.secrets = nil
 	for i, check := range t.Checks {
 		checks.Go(func() { report.Checks[i] = d.check(check) })
 	}
@@ -34,7 +34,7 @@ func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
 		report.Documents = append(report.Documents, statuses[target.Name])
 	}
 	if len(t.Rollouts) > 0 {
-		report.Problem = clip(d.cfg.Host.Problem())
+		report.Problem = d.cfg.Host.Problem()
 	}
 	if d.cfg.Process != nil {
 		report.Binaries = clipAll(d.cfg.Process.Binaries(), 4*maxItems)
@@ -44,6 +44,11 @@ func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
 			d.verify(i, t, cmp.Or(status, &metapb.DocumentStatus{}), report)
 		}
 	}
+	checks.Wait()
+	report.Problem = clip(d.secrets.Hide(report.Problem))
+	for _, c := range report.Checks {
+		c.Failure = clip(d.secrets.Hide(c.Failure))
+	}
 	return report
 }
 
@@ -52,6 +57,7 @@ func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatu
 	r := d.cfg.Receivers[i]
 	v := d.current(r.Document)
 	c, secrets, err := d.resolve(v, r)
+	d.secrets = append(d.secrets, secrets...)
 	var got shard.Verification
 	if err == nil {
 		ctx, cancel := context.WithTimeout(d.ctx, inspectTimeout)
@@ -92,7 +98,7 @@ func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatu
 	if len(got.HandOver) > 0 {
 		d.handOver(r, t, v.Number, got.HandOver)
 	}
-	report.Problem = cmp.Or(report.Problem, clip(secrets.Hide(got.Problem)))
+	report.Problem = cmp.Or(report.Problem, got.Problem)
 	if last, ok := d.counters[i]; ok && got.Requests > last.Requests && got.Errors >= last.Errors {
 		report.ErrorRate = max(report.ErrorRate, min(1, float64(got.Errors-last.Errors)/float64(got.Requests-last.Requests)))
 	}
@@ -114,7 +120,7 @@ func (d *Delivery) check(check string) *metapb.CheckResult {
 	if err != nil {
 		failure = err.Error()
 	}
-	return &metapb.CheckResult{Check: check, Answered: err == nil, Failure: clip(failure)}
+	return &metapb.CheckResult{Check: check, Answered: err == nil, Failure: failure}
 }
 
 // runProgram runs only programs that are installed on the node: starting a rollout must not give anybody a shell.
