@@ -147,7 +147,7 @@ func (f *startFlags) register(c *cobra.Command) {
 	fs.BoolVar(&f.replaceLost, "replace-lost", false, "join as a new node, and retire the previous node at this address, whose store is lost")
 	fs.StringArrayVar(&f.agents, "agent", nil, "manage the shards of the database that serves `group=NAME,socket=PATH,endpoint=HOST:PORT`: the Unix socket is for Cairn, the endpoint for others; add document=NAME if its settings are not named like the group; can be repeated")
 	fs.StringVar(&f.postgres, "postgres", "", "manage PostgreSQL as configured in `FILE`, with the agent cairn-postgres (see its --help)")
-	fs.StringArrayVar(&f.configFiles, "config-file", nil, "keep a file current with a document of cairn config: `document=NAME,path=FILE`, optionally with group=NAME, and last reload=COMMAND; can be repeated")
+	fs.StringArrayVar(&f.configFiles, "config-file", nil, "keep a file current with a document of cairn config: `document=NAME,path=FILE`, optionally followed by ,reload=COMMAND; can be repeated")
 	fs.StringVar(&f.binaries, "binaries", "", "let cairn upgrade start choose the node's binary among `DIR`/VERSION/cairn; this process then only launches it")
 	fs.StringVar(&f.restartCommand, "restart-command", "", "in a rolling restart, run the shell `COMMAND` while the node is stopped, such as one that restarts the database")
 	fs.BoolVar(&f.supervised, "supervised", false, "in a rolling restart, exit with code 75 for systemd or Kubernetes, instead of executing the binary again")
@@ -265,7 +265,7 @@ func parseAgents(all []string) (out []shards.Group, err error) {
 	return out, errors.Join(errs...)
 }
 
-// parseConfigFiles parses document=NAME,path=FILE,group=NAME,reload=COMMAND. The command may contain commas.
+// parseConfigFiles parses document=NAME,path=FILE,reload=COMMAND. The command may contain commas.
 func parseConfigFiles(all []string) (out []delivery.Receiver, err error) {
 	var errs []error
 	for _, s := range all {
@@ -275,13 +275,13 @@ func parseConfigFiles(all []string) (out []delivery.Receiver, err error) {
 		known := true
 		for part := range strings.SplitSeq(rest, ",") {
 			key, value, _ := strings.Cut(part, "=")
-			to, ok := map[string]*string{"document": &r.Document, "group": &r.Group, "path": &f.Path}[key]
+			to, ok := map[string]*string{"document": &r.Document, "path": &f.Path}[key]
 			if known = known && ok; ok {
 				*to = value
 			}
 		}
 		if !known || f.Path == "" || config.CheckName(r.Document) != nil {
-			errs = append(errs, fmt.Errorf("--config-file %s: want document=NAME,path=FILE, optionally followed by group=NAME and reload=COMMAND", s))
+			errs = append(errs, fmt.Errorf("--config-file %s: want document=NAME,path=FILE, optionally followed by ,reload=COMMAND", s))
 		}
 		out = append(out, r)
 	}

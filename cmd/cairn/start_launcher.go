@@ -26,7 +26,7 @@ const (
 // runLauncher runs the node in a child process, with the binary that the last upgrade has chosen. A binary that does not start cannot ask the cluster what to do,
 // so this process takes it back. Apart from that and from restarts, it ends when the node ends, with the same code.
 func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) error {
-	for failures := 0; ; {
+	for failures, returned := 0, false; ; {
 		l, err := readLaunch(store)
 		if _, missing := os.Stat(filepath.Join(binaries, version)); err == nil && l.Binary == "" && missing == nil {
 			l.Binary = version // so that installing a newer package changes nothing before the upgrade
@@ -50,8 +50,13 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 			if after.Binary, after.Former = after.Former, ""; after.write(store) != nil {
 				return fmt.Errorf("cannot write %s", launchFile(store))
 			}
+		case code == exitPermanent && !returned && after.Failure != "" && after.Target != "" && after.Target != after.Binary:
+			log.Error("the former binary cannot run, probably because the upgrade was finalized; returning to the new one", "version", after.Target)
+			if returned, after.Binary, after.Failure = true, after.Target, ""; after.write(store) != nil {
+				return fmt.Errorf("cannot write %s", launchFile(store))
+			}
 		case err != nil:
-			return &exitError{max(code, exitFailed), fmt.Sprintf("the node has ended: %v", err)}
+			return &exitError{max(code, exitFailed), fmt.Sprintf("the node has ended: %v (%s selects its version)", err, launchFile(store))}
 		default:
 			return nil
 		}

@@ -109,7 +109,18 @@ func checkBinary(dir, want string) error {
 func binaryPath(dir, v string) string {
 	path := filepath.Join(dir, filepath.Base(v), "cairn")
 	if _, err := os.Stat(path); v == "" || err != nil && v == version {
-		path, _ = os.Executable() // running an empty path fails with a message
+		return ownBinary()
+	}
+	return path
+}
+
+// ownBinary returns a path of this process's binary, also if its file has been replaced.
+func ownBinary() string {
+	const running = "/proc/self/exe"
+	path, _ := os.Executable()
+	a, errA := os.Stat(path)
+	if b, errB := os.Stat(running); errA != nil || errB != nil || !os.SameFile(a, b) {
+		return running
 	}
 	return path
 }
@@ -155,7 +166,8 @@ func (p *process) restart(ctx context.Context) error {
 		limited, cancel := context.WithTimeout(ctx, restartCommandTimeout)
 		defer cancel()
 		cmd := exec.CommandContext(limited, "/bin/sh", "-c", p.command)
-		cmd.Stdout, cmd.Stderr = os.Stderr, os.Stderr
+		cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = os.Stderr, os.Stderr, &syscall.SysProcAttr{Setpgid: true}
+		cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 		if err := cmd.Run(); err != nil && ctx.Err() == nil {
 			l, _ := readLaunch(p.store)
 			l.Failure = fmt.Sprintf("restarted, but its --restart-command failed: %v", err)
@@ -168,7 +180,7 @@ func (p *process) restart(ctx context.Context) error {
 	if p.supervised {
 		return &exitError{exitRestart, "stopped for a restart"}
 	}
-	self, err := os.Executable()
+	self, err := exec.LookPath(os.Args[0]) // not os.Executable: a link may point to a new binary now
 	if err != nil {
 		return err
 	}

@@ -108,7 +108,18 @@ the binary does not come up, the node starts the former one again. To go back be
 	})
 	f := addRollout(c)
 	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		return f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_UPGRADE, Binary: strings.TrimPrefix(args[0], "v")}, out)
+		binary := strings.TrimPrefix(args[0], "v")
+		err := f.start(ctx, e, cl, &metapb.Rollout{Kind: metapb.RolloutKind_ROLLOUT_KIND_UPGRADE, Binary: binary}, out)
+		if err != nil || !*f.dryRun {
+			return err
+		}
+		nodes, err := members(ctx, cl) // a real rollout finds this out in its first step
+		for _, n := range nodes {
+			if n.Reachable && n.Node.Version != binary && !slices.Contains(n.Report.GetBinaries(), binary) {
+				return fmt.Errorf("n%d has no binary %s: install it as DIR/%[2]s/cairn, and run the node with --binaries DIR", n.Node.NodeId, binary)
+			}
+		}
+		return err
 	})
 	return c
 }

@@ -72,6 +72,8 @@ func (w waitFlags) start(ctx context.Context, e env, cl clusterpb.ClusterClient,
 	var b strings.Builder
 	if *w.dryRun {
 		fmt.Fprintf(&b, "would start: %s\n", out.nodes.withNames(operation.Describe(resp.Operation)))
+	} else if resp.Operation.Generation > 1 && resp.Operation.Rollout != nil {
+		fmt.Fprintf(&b, "operation %d: %s\n", resp.Operation.OpId, out.nodes.withNames(operation.Describe(resp.Operation)))
 	} else {
 		fmt.Fprintf(&b, "started operation %d: %s\n", resp.Operation.OpId, out.nodes.withNames(operation.Describe(resp.Operation)))
 	}

@@ -17,13 +17,10 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"regexp"
 	"slices"
 	"strings"
-
-	"go.yaml.in/yaml/v3"
 
 	"github.com/cairndb/cairn/api/metapb"
 )
@@ -77,6 +74,11 @@ func Parse(text string) (*Document, error) {
 	if d.Features, err = features(base["features"]); err != nil {
 		return nil, fmt.Errorf("features: %w", err)
 	}
+	for _, reference := range secretReference.FindAllSubmatch(encode(v), -1) {
+		if err := CheckName(string(reference[1])); err != nil {
+			return nil, fmt.Errorf("reference to a secret: %w", err)
+		}
+	}
 	delete(base, "overlays")
 	delete(base, "features")
 	return d, nil
@@ -96,50 +98,6 @@ func features(v any) (names []string, err error) {
 	}
 	slices.Sort(names)
 	return slices.Compact(names), nil
-}
-
-// decode converts YAML, which includes JSON, to the values of JSON.
-func decode(text string) (v any, err error) {
-	if len(text) > MaxBytes {
-		return nil, fmt.Errorf("%d bytes exceed the limit of %d KiB", len(text), MaxBytes>>10)
-	}
-	in := yaml.NewDecoder(strings.NewReader(text))
-	if err := in.Decode(&v); err != nil && !errors.Is(err, io.EOF) {
-		return nil, err
-	}
-	if err := in.Decode(new(any)); !errors.Is(err, io.EOF) {
-		return nil, errors.New("want one YAML document, without a second ---")
-	}
-	if size(v, MaxBytes*maxExpansion) < 0 {
-		return nil, errors.New("its aliases expand to too much text")
-	}
-	raw, err := json.Marshal(v)
-	if err != nil {
-		return nil, fmt.Errorf("keys must be strings, and numbers finite: %w", err)
-	}
-	out := json.NewDecoder(bytes.NewReader(raw))
-	out.UseNumber()
-	v = nil
-	return v, out.Decode(&v)
-}
-
-// size subtracts the size of a decoded value from a budget, and stops when that is negative.
-func size(v any, budget int) int {
-	switch v := v.(type) {
-	case string:
-		budget -= len(v)
-	case []any:
-		for i := 0; i < len(v) && budget >= 0; i++ {
-			budget = size(v[i], budget)
-		}
-	case map[string]any:
-		for key, item := range v {
-			if budget >= 0 {
-				budget = size(item, budget-len(key))
-			}
-		}
-	}
-	return budget - 1
 }
 
 // Resolve returns the settings for the database of a shard group on a node. The group may be empty and the node nil. Nested values must not be modified.

@@ -43,12 +43,29 @@ overlays:
 	}
 }
 
+func TestValuesKeepTheirText(t *testing.T) {
+	const text = "day: \"2024-01-02\"\nlong: 123456789012345678901234567890\nodd: \"\\x7F\"\nports:\n    \"80\": a\nratio: 1.0\nversion: 1.10\n"
+	got, err := ToYAML(mustParse(t, strings.NewReplacer(`"2024-01-02"`, "2024-01-02", `"80"`, "80").Replace(text)).Resolve(nil, "").JSON())
+	if string(got) != text {
+		t.Errorf("got\n%s%v\nwant\n%s", got, err, text)
+	}
+}
+
+func TestHideRemovesLinesOfSecrets(t *testing.T) {
+	if got := (Secrets{"BEGIN\nc2VjcmV0\nEND"}).Hide("line 2: bad value c2VjcmV0"); got != "line 2: bad value (secret)" {
+		t.Errorf("got %q", got)
+	}
+}
+
 func TestInvalidDocumentsAreRefused(t *testing.T) {
 	for text, want := range map[string]string{
 		"[1]":                                 "want a mapping",
 		"a: 1\na: 2":                          "already defined",
 		"a: 1\n---\nb: 2":                     "one YAML document",
-		"a: .inf":                             "numbers finite",
+		"a: .inf":                             "not a plain decimal number",
+		"mode: 0640":                          "or quote it",
+		"a: &a [*a]":                          "nested too deeply",
+		"a: ${secret:../x}":                   "reference to a secret",
 		"overlays: {a: {x: 1}}":               "want group=NAME",
 		"overlays: {zone=a: {features: [x]}}": "only at the top level",
 		"features: [../x]":                    "invalid name",

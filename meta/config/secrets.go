@@ -29,9 +29,15 @@ func (s Settings) WithSecrets(read func(name string) (string, error)) (settings 
 	return settings, secrets, err
 }
 
-// Hide removes the secrets from a message of the database, also in their quoted forms.
+// Hide removes the secrets from a message of the database, also in their quoted forms, and line by line.
 func (s Secrets) Hide(message string) string {
-	longestFirst := slices.SortedFunc(slices.Values(s), func(a, b string) int { return len(b) - len(a) })
+	longestFirst := slices.Clone(s)
+	for _, secret := range s {
+		for line := range strings.Lines(secret) {
+			longestFirst = append(longestFirst, strings.TrimSpace(line))
+		}
+	}
+	slices.SortFunc(longestFirst, func(a, b string) int { return len(b) - len(a) })
 	for _, secret := range longestFirst {
 		for _, quoted := range []string{strconv.Quote(secret), string(encode(secret)), `"` + secret + `"`} {
 			if secret != "" {

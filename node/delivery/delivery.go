@@ -3,6 +3,7 @@
 //
 //	delivery.go   the loop; start here
 //	documents.go  applying a document, and watching it
+//	stored.go     what the node remembers across restarts
 //	inspect.go    the report
 //	handover.go   leaders that need a restart for their settings
 //	file.go       a receiver that keeps a file current
@@ -10,6 +11,7 @@ package delivery
 
 import (
 	"context"
+	"crypto/sha256"
 	"fmt"
 	"log/slog"
 	"sync"
@@ -79,6 +81,7 @@ type Delivery struct {
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
 
+	given    map[int]shard.Config       // what each receiver has accepted last; used only by run
 	counters map[int]shard.Verification // the last one of each receiver; used only by run
 	secrets  config.Secrets             // of all receivers at the last inspection; used only by run
 
@@ -94,7 +97,12 @@ type Delivery struct {
 func New(cfg Config) *Delivery {
 	d := &Delivery{
 		cfg: cfg, wake: make(chan struct{}, 1), ready: make(chan struct{}), counters: map[int]shard.Verification{}, core: rollout.NewNode(cfg.Incarnation),
-		report: &metapb.NodeReport{}, documents: map[string]*version{}, changed: make(chan struct{}),
+		given: map[int]shard.Config{}, report: &metapb.NodeReport{}, documents: map[string]*version{}, changed: make(chan struct{}),
+	}
+	for _, r := range cfg.Receivers {
+		if f, ok := r.Configurable.(*File); ok {
+			f.state = d.path(r.Document, fmt.Sprintf("file-%x", sha256.Sum256([]byte(f.Path))))
+		}
 	}
 	if cfg.Process != nil {
 		d.restartFailure = cfg.Process.LastFailure()
@@ -173,7 +181,7 @@ func (d *Delivery) run() {
 		if t == nil {
 			t = d.storedTargets()
 		} else {
-			d.forgetOthers(t)
+			d.forgetDeleted(t)
 			if err := d.cfg.Host.SetClusterVersion(base.ClusterVersion(t.ClusterVersion)); err != nil {
 				d.cfg.Logger.Warn("cannot store the cluster version", "error", err)
 			}

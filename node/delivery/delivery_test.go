@@ -216,8 +216,8 @@ func TestDeletedDocumentIsForgotten(t *testing.T) {
 		n.tell(1, 0)
 		n.OnTargets(&metapb.Targets{Revision: 2}, 0)
 		n.revision++
-		if synctest.Wait(); len(n.storedNames("")) > 0 {
-			t.Errorf("got stored documents %v, want none", n.storedNames(""))
+		if synctest.Wait(); len(n.storedNames()) > 0 {
+			t.Errorf("got stored documents %v, want none", n.storedNames())
 		}
 		n.tell(0, 0) // created again
 		n.want(`{"x":1}`, `{"x":1}`)
@@ -306,19 +306,44 @@ func TestChecksTellFailureFromSilence(t *testing.T) {
 	}
 }
 
-func TestFileKeepsModeAndReturnsToOriginal(t *testing.T) {
-	f := &File{Path: filepath.Join(t.TempDir(), "db.json")}
-	if err := errors.Join(os.WriteFile(f.Path, []byte("by hand"), 0o640), os.Chmod(f.Path, 0o640)); err != nil {
+func TestFileKeepsModeAndLinkAndReturnsToOriginal(t *testing.T) {
+	dir := t.TempDir()
+	path, reloads := filepath.Join(dir, "real"), filepath.Join(dir, "reloads")
+	f := &File{Path: filepath.Join(dir, "db.json"), Reload: "printf x >>" + reloads, state: filepath.Join(dir, "state")}
+	if err := errors.Join(os.WriteFile(path, []byte("by hand"), 0o640), os.Chmod(path, 0o640), os.Symlink(path, f.Path)); err != nil {
 		t.Fatal(err)
 	}
 	for _, step := range []struct {
-		version uint64
-		want    string
-	}{{1, "{\n  \"x\": 1\n}\n"}, {2, "{\n  \"x\": 2\n}\n"}, {0, "by hand"}} {
-		err := f.Configure(t.Context(), shard.Config{Version: step.version, Settings: fmt.Appendf(nil, `{"x":%d}`, step.version)})
-		got, _ := os.ReadFile(f.Path)
-		if info, _ := os.Stat(f.Path); err != nil || string(got) != step.want || info.Mode() != 0o640 {
-			t.Errorf("v%d: got %q with mode %s, error %v; want %q", step.version, got, info.Mode(), err, step.want)
+		version, x uint64
+		want       string
+		reloads    int
+	}{{1, 1, "{\n  \"x\": 1\n}\n", 1}, {2, 1, "{\n  \"x\": 1\n}\n", 1}, {3, 2, "{\n  \"x\": 2\n}\n", 2}, {0, 0, "by hand", 3}} {
+		err := f.Configure(t.Context(), shard.Config{Version: step.version, Settings: fmt.Appendf(nil, `{"x":%d}`, step.x)})
+		got, _ := os.ReadFile(path)
+		marks, _ := os.ReadFile(reloads)
+		if info, _ := os.Stat(path); err != nil || string(got) != step.want || info.Mode() != 0o640 || len(marks) != step.reloads {
+			t.Errorf("v%d: got %q with mode %s after %d reloads, error %v; want %q after %d", step.version, got, info.Mode(), len(marks), err, step.want, step.reloads)
 		}
 	}
+}
+
+func TestRollbackRemovesFileThatDidNotExist(t *testing.T) {
+	dir := t.TempDir()
+	f := &File{Path: filepath.Join(dir, "db.yaml"), state: filepath.Join(dir, "state")}
+	for _, version := range []uint64{1, 0} {
+		if err := f.Configure(t.Context(), shard.Config{Version: version, Settings: []byte("{}")}); err != nil || exists(f.Path) != (version == 1) {
+			t.Errorf("v%d: file exists: %t, error %v", version, exists(f.Path), err)
+		}
+	}
+}
+
+// A rollout of an overlay for other nodes gives this one the new version without a reservation.
+func TestStableVersionWithSameSettingsCallsNoReceiver(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, t.TempDir(), "x: 1", "{x: 1, overlays: {node=db2: {x: 2}}}")
+		n.tell(1, 0)
+		if s := n.tell(2, 0); s.Version != 2 || n.a.calls != 1 {
+			t.Errorf("got %v after %d calls, want v2 after one", s, n.a.calls)
+		}
+	})
 }

@@ -1,17 +1,14 @@
 package delivery
 
 import (
+	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"maps"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
-
-	"github.com/google/renameio/v2"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -44,7 +41,7 @@ func (d *Delivery) current(name string) *version {
 	return noVersion()
 }
 
-// apply gives a target to all receivers of its document. If one of them refuses a version that is being tried out, all return to the one that they had.
+// apply gives a target to all receivers of its document. If one of them refuses it, all return to the one that they had.
 func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	var needed bool
 	var before *metapb.DocumentStatus
@@ -53,14 +50,8 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 		return
 	}
 	v, err := d.fetch(t)
-	if err == nil && t.Version > 0 {
-		d.mark(t.Name, true)
-	}
 	if err == nil {
-		err = d.configure(t.Name, v)
-	}
-	if err == nil && t.Version == 0 {
-		d.mark(t.Name, false)
+		err = d.configure(t.Name, v, t.OpId != 0)
 	}
 	if err == nil {
 		d.update(func() {
@@ -74,8 +65,8 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 		return
 	}
 	refused, reason := !errors.Is(err, shard.ErrBusy), clip(err.Error())
-	if refused && t.OpId != 0 {
-		if err := d.configure(t.Name, d.fallback(t.Name)); err != nil {
+	if refused && (t.OpId != 0 || d.current(t.Name).Number > 0) {
+		if err := d.configure(t.Name, d.fallback(t.Name), false); err != nil {
 			reason += "; returning to the previous version failed too: " + clip(err.Error())
 		}
 	}
@@ -85,29 +76,9 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	}
 }
 
-// marker is a file that exists while the receivers may have a version of a document. Those in other processes keep it when the node restarts.
-func (d *Delivery) marker(document string) string { return d.path(document) + ".delivered" }
-
-func (d *Delivery) mark(document string, delivered bool) {
-	path := d.marker(document)
-	var err error
-	if delivered {
-		err = errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), renameio.WriteFile(path, nil, 0o600))
-	} else {
-		err = os.RemoveAll(path)
-	}
-	if err != nil {
-		d.cfg.Logger.Warn("cannot record the delivery of a document", "document", document, "error", err)
-	}
-}
-
 // mustUndo reports whether the first version of a document was delivered before this start, and has been rolled back since.
 func (d *Delivery) mustUndo(t *metapb.DocumentTarget, status *metapb.DocumentStatus) bool {
-	if t.Version > 0 || status.Refusal != "" {
-		return false
-	}
-	_, err := os.Stat(d.marker(t.Name))
-	return err == nil
+	return t.Version == 0 && status.Refusal == "" && exists(d.path(t.Name, deliveredFile))
 }
 
 // fallback returns the last version that all receivers took, possibly before this start.
@@ -141,17 +112,27 @@ type busy struct{ error }
 
 func (busy) Is(target error) bool { return target == shard.ErrBusy }
 
-// configure calls every receiver of a document. A refusal takes precedence over a receiver that is busy.
-func (d *Delivery) configure(name string, v *version) (result error) {
-	for _, r := range d.cfg.Receivers {
+// configure calls the receivers of a document. Outside a trial it skips those whose settings stay the same, because many nodes may get such a version at once. A
+// refusal takes precedence over a receiver that is busy.
+func (d *Delivery) configure(name string, v *version, trial bool) (result error) {
+	if v.Number > 0 && !exists(d.path(name, deliveredFile)) {
+		if err := writeState(d.path(name, deliveredFile), nil); err != nil {
+			return busy{err}
+		}
+	}
+	for i, r := range d.cfg.Receivers {
 		if r.Document != name {
 			continue
 		}
 		c, secrets, err := d.resolve(v, r)
-		if err == nil {
+		last := d.given[i]
+		if err == nil && (trial || c.Version == 0 || !bytes.Equal(c.Settings, last.Settings) || !slices.Equal(c.Features, last.Features)) {
 			ctx, cancel := context.WithTimeout(d.ctx, configureTimeout)
 			err = r.Configure(ctx, c)
 			cancel()
+		}
+		if delete(d.given, i); err == nil && c.Version > 0 {
+			d.given[i] = c
 		}
 		switch {
 		case err == nil || errors.Is(err, errors.ErrUnsupported):
@@ -160,6 +141,9 @@ func (d *Delivery) configure(name string, v *version) (result error) {
 		default:
 			return errors.New(secrets.Hide(err.Error()))
 		}
+	}
+	if v.Number == 0 && result == nil {
+		_ = os.Remove(d.path(name, deliveredFile)) // otherwise it is undone once more
 	}
 	return result
 }
@@ -174,86 +158,6 @@ func (d *Delivery) resolve(v *version, r Receiver) (shard.Config, config.Secrets
 		return strings.TrimRight(string(value), "\r\n"), nil
 	})
 	return shard.Config{Version: v.Number, Settings: settings, Features: v.Features}, secrets, err
-}
-
-func (d *Delivery) path(document string) string {
-	return filepath.Join(d.cfg.StoreDir, "config", document+".json")
-}
-
-// store keeps an applied version for the next start, if it is the stable one. A version that is still being tried out may be what crashes the node.
-func (d *Delivery) store(t *metapb.DocumentTarget) {
-	v := d.current(t.Name)
-	if t.OpId != 0 || v.Number != t.Version || v.Number == 0 || v.stored {
-		return
-	}
-	raw, err := json.Marshal(v)
-	if err == nil {
-		err = errors.Join(os.MkdirAll(filepath.Dir(d.path(t.Name)), 0o700), renameio.WriteFile(d.path(t.Name), raw, 0o600))
-	}
-	if v.stored = err == nil; err != nil {
-		d.cfg.Logger.Warn("cannot store a document for the next start", "document", t.Name, "error", err)
-	}
-}
-
-// forgetOthers forgets the documents that have been deleted, or whose only rollout was taken back.
-func (d *Delivery) forgetOthers(t *metapb.Targets) {
-	target := func(name string) *metapb.DocumentTarget {
-		if i := slices.IndexFunc(t.Documents, func(t *metapb.DocumentTarget) bool { return t.Name == name }); i >= 0 {
-			return t.Documents[i]
-		}
-		return nil
-	}
-	d.update(func() {
-		maps.DeleteFunc(d.documents, func(name string, _ *version) bool { return target(name) == nil })
-	})
-	for _, name := range d.storedNames(".json") {
-		if t := target(name); t.GetVersion() == 0 && t.GetOpId() == 0 {
-			_ = os.Remove(d.path(name)) // tried again with the next targets
-		}
-	}
-	for _, name := range d.storedNames(".json.delivered") {
-		if target(name) == nil {
-			d.mark(name, false)
-		}
-	}
-}
-
-// storedNames returns the documents that have a file with a suffix.
-func (d *Delivery) storedNames(suffix string) (names []string) {
-	files, _ := os.ReadDir(filepath.Join(d.cfg.StoreDir, "config")) // there may be none
-	for _, f := range files {
-		if name, ok := strings.CutSuffix(f.Name(), suffix); ok {
-			names = append(names, name)
-		}
-	}
-	return names
-}
-
-// load returns the stored version of a document, or nil.
-func (d *Delivery) load(name string) *version {
-	v := &version{}
-	raw, err := os.ReadFile(d.path(name))
-	if err == nil {
-		err = json.Unmarshal(raw, v)
-	}
-	if err == nil {
-		v.parsed, err = config.Parse(v.Text)
-	}
-	if err != nil {
-		return nil
-	}
-	return v
-}
-
-// storedTargets returns the stable versions from before this start.
-func (d *Delivery) storedTargets() *metapb.Targets {
-	t := &metapb.Targets{}
-	for _, name := range d.storedNames(".json") {
-		if v := d.load(name); v != nil {
-			t.Documents = append(t.Documents, &metapb.DocumentTarget{Name: name, Version: v.Number, Features: v.Features})
-		}
-	}
-	return t
 }
 
 // Watch calls send with the settings that this node has for a document, and again after each change, until send fails or ctx ends. Secrets are not resolved.

@@ -13,52 +13,84 @@ import (
 	"syscall"
 
 	"github.com/google/renameio/v2"
-	"go.yaml.in/yaml/v3"
 
+	"github.com/cairndb/cairn/meta/config"
 	"github.com/cairndb/cairn/shard"
 )
 
 // File is a receiver that keeps a file current: JSON if its name ends in .json, otherwise YAML. It replaces the file atomically, and keeps its mode and owner. A
-// new file is readable only by the node's user, because it may contain secrets. If the first version is rolled back, the file gets its original content again.
+// new file is readable only by the node's user, because it may contain secrets. If the first version is rolled back, the file returns to its original state.
 type File struct {
 	Path string
-	// Reload is a shell command that makes the program read the file, such as "systemctl reload db" or "pkill -HUP db". If it fails, the version is refused.
+	// Reload is a shell command that makes the program read the file, such as "systemctl reload db" or "pkill -HUP db". It runs only if the file has changed. If it
+	// fails, the version is refused.
 	Reload string
+
+	state string // prefix of its files in the store; set by New
 }
+
+// Suffixes of the files in which a File keeps its state.
+const (
+	originalSuffix = ".original" // a copy of the file from before the first version
+	absentSuffix   = ".absent"   // instead of that, if there was no file
+	reloadSuffix   = ".reload"   // exists from a change until Reload has succeeded
+)
 
 // Configure implements shard.Configurable.
 func (f *File) Configure(ctx context.Context, c shard.Config) error {
-	if _, err := os.Stat(f.original()); errors.Is(err, fs.ErrNotExist) {
-		content, err := os.ReadFile(f.Path)
-		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return err
-		}
-		if err := renameio.WriteFile(f.original(), content, 0o600); err != nil {
-			return err
-		}
+	path := f.Path
+	if target, err := filepath.EvalSymlinks(path); err == nil {
+		path = target
 	}
-	content, err := f.content(c)
-	if err == nil {
-		err = f.replace(content)
-	}
-	if err != nil || f.Reload == "" {
+	old, err := os.ReadFile(path)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	if out, err := output(exec.CommandContext(ctx, "/bin/sh", "-c", f.Reload)); err != nil {
-		return fmt.Errorf("%s: %w: %s", f.Reload, err, out)
+	if err := f.keepOriginal(old, err == nil); err != nil {
+		return err
 	}
-	return nil
+	content, err := f.content(c)
+	if err != nil {
+		return err
+	}
+	if !bytes.Equal(content, old) {
+		if err = writeState(f.state+reloadSuffix, nil); err == nil && content == nil {
+			err = os.Remove(path)
+		} else if err == nil {
+			err = replace(path, content)
+		}
+	}
+	if err == nil && f.Reload != "" && exists(f.state+reloadSuffix) {
+		if out, failure := output(exec.CommandContext(ctx, "/bin/sh", "-c", f.Reload)); failure != nil {
+			err = fmt.Errorf("%s: %w: %s", f.Reload, failure, out)
+		}
+	}
+	if err == nil && c.Version == 0 { // the file is the operator's again
+		err = errors.Join(os.RemoveAll(f.state+originalSuffix), os.RemoveAll(f.state+absentSuffix))
+	}
+	if err != nil {
+		return err
+	}
+	return os.RemoveAll(f.state + reloadSuffix)
 }
 
-func (f *File) original() string { return f.Path + ".before-cairn" }
+func (f *File) keepOriginal(content []byte, present bool) error {
+	switch {
+	case exists(f.state+originalSuffix) || exists(f.state+absentSuffix):
+		return nil
+	case present:
+		return writeState(f.state+originalSuffix, content)
+	}
+	return writeState(f.state+absentSuffix, nil)
+}
 
-func (f *File) replace(content []byte) error {
-	tmp, err := renameio.NewPendingFile(f.Path, renameio.WithTempDir(filepath.Dir(f.Path)), renameio.WithPermissions(0o600), renameio.WithExistingPermissions())
+func replace(path string, content []byte) error {
+	tmp, err := renameio.NewPendingFile(path, renameio.WithTempDir(filepath.Dir(path)), renameio.WithPermissions(0o600), renameio.WithExistingPermissions())
 	if err != nil {
 		return err
 	}
 	defer func() { _ = tmp.Cleanup() }()
-	if old, err := os.Stat(f.Path); err == nil {
+	if old, err := os.Stat(path); err == nil {
 		owner := old.Sys().(*syscall.Stat_t)
 		_ = tmp.Chown(int(owner.Uid), int(owner.Gid)) // only root may
 	}
@@ -68,20 +100,19 @@ func (f *File) replace(content []byte) error {
 	return tmp.CloseAtomicallyReplace()
 }
 
+// content returns what the file should contain, or nil if it should not exist.
 func (f *File) content(c shard.Config) ([]byte, error) {
 	switch {
+	case c.Version == 0 && exists(f.state+absentSuffix):
+		return nil, nil
 	case c.Version == 0:
-		return os.ReadFile(f.original())
+		return os.ReadFile(f.state + originalSuffix)
 	case filepath.Ext(f.Path) == ".json":
 		var b bytes.Buffer
 		err := json.Indent(&b, c.Settings, "", "  ")
 		return append(b.Bytes(), '\n'), err
 	}
-	var settings any
-	if err := yaml.Unmarshal(c.Settings, &settings); err != nil {
-		return nil, err
-	}
-	content, err := yaml.Marshal(settings)
+	content, err := config.ToYAML(c.Settings)
 	return append([]byte("# Written by Cairn. Change it with cairn config set.\n"), content...), err
 }
 

@@ -5,8 +5,10 @@ import (
 	"encoding/json"
 	"net/http"
 	"strconv"
+	"strings"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
@@ -58,7 +60,9 @@ func (c *HTTPConfig) config(w http.ResponseWriter, r *http.Request) {
 	stream, err := clusterpb.NewClusterClient(c.Conn).WatchConfig(ctx, &clusterpb.WatchConfigRequest{Name: r.PathValue("name"), Group: r.FormValue("group")})
 	for err == nil {
 		var resp *clusterpb.WatchConfigResponse
-		if resp, err = stream.Recv(); err == nil && strconv.FormatUint(resp.Version, 10) != r.FormValue("not") {
+		if resp, err = stream.Recv(); err == nil && resp.Version == 0 && !r.Form.Has("not") {
+			err = status.Error(codes.NotFound, "no version of this document has been rolled out: wait for one with ?not=0")
+		} else if err == nil && strconv.FormatUint(resp.Version, 10) != strings.TrimPrefix(r.FormValue("not"), "v") {
 			w.Header().Set("Content-Type", "application/json")
 			writeJSON(w, map[string]any{"version": resp.Version, "settings": json.RawMessage(resp.Settings), "features": append([]string{}, resp.Features...)})
 			return
