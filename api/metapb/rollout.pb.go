@@ -423,6 +423,7 @@ type Rollout struct {
 	Failure       string                 `protobuf:"bytes,18,opt,name=failure,proto3" json:"failure,omitempty"`               // why the rollout is reverting or paused; empty with `reverting`: it was cancelled
 	Unreverted    []uint64               `protobuf:"varint,19,rep,packed,name=unreverted,proto3" json:"unreverted,omitempty"` // nodes that missed the deadline while reverting
 	Reason        string                 `protobuf:"bytes,20,opt,name=reason,proto3" json:"reason,omitempty"`                 // why Cairn itself started the rollout; empty: an operator did
+	Control       []*BatchNode           `protobuf:"bytes,21,rep,name=control,proto3" json:"control,omitempty"`               // unreserved nodes that the batch is compared with; only their latency and errors are set
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -595,6 +596,13 @@ func (x *Rollout) GetReason() string {
 		return x.Reason
 	}
 	return ""
+}
+
+func (x *Rollout) GetControl() []*BatchNode {
+	if x != nil {
+		return x.Control
+	}
+	return nil
 }
 
 // BatchNode is what a rollout remembers about a node of its batch.
@@ -1315,7 +1323,7 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\x0fdeadline_millis\x18\x04 \x01(\x04R\x0edeadlineMillis\x12!\n" +
 	"\fmax_slowdown\x18\x05 \x01(\x01R\vmaxSlowdown\x12\x16\n" +
 	"\x06checks\x18\x06 \x03(\tR\x06checks\x12(\n" +
-	"\x10pause_on_failure\x18\a \x01(\bR\x0epauseOnFailure\"\xc2\x05\n" +
+	"\x10pause_on_failure\x18\a \x01(\bR\x0epauseOnFailure\"\xf6\x05\n" +
 	"\aRollout\x12.\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1a.cairn.meta.v1.RolloutKindR\x04kind\x124\n" +
 	"\x06policy\x18\x02 \x01(\v2\x1c.cairn.meta.v1.RolloutPolicyR\x06policy\x12\x1a\n" +
@@ -1340,7 +1348,8 @@ const file_api_metapb_rollout_proto_rawDesc = "" +
 	"\n" +
 	"unreverted\x18\x13 \x03(\x04R\n" +
 	"unreverted\x12\x16\n" +
-	"\x06reason\x18\x14 \x01(\tR\x06reason\x1a9\n" +
+	"\x06reason\x18\x14 \x01(\tR\x06reason\x122\n" +
+	"\acontrol\x18\x15 \x03(\v2\x18.cairn.meta.v1.BatchNodeR\acontrol\x1a9\n" +
 	"\vFormerEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x04R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xac\x01\n" +
@@ -1457,17 +1466,18 @@ var file_api_metapb_rollout_proto_depIdxs = []int32{
 	15, // 3: cairn.meta.v1.Rollout.former:type_name -> cairn.meta.v1.Rollout.FormerEntry
 	1,  // 4: cairn.meta.v1.Rollout.phase:type_name -> cairn.meta.v1.RolloutPhase
 	6,  // 5: cairn.meta.v1.Rollout.batch:type_name -> cairn.meta.v1.BatchNode
-	8,  // 6: cairn.meta.v1.Targets.documents:type_name -> cairn.meta.v1.DocumentTarget
-	9,  // 7: cairn.meta.v1.Targets.restart:type_name -> cairn.meta.v1.RestartTarget
-	10, // 8: cairn.meta.v1.Targets.rollouts:type_name -> cairn.meta.v1.RolloutProgress
-	12, // 9: cairn.meta.v1.NodeReport.documents:type_name -> cairn.meta.v1.DocumentStatus
-	13, // 10: cairn.meta.v1.NodeReport.checks:type_name -> cairn.meta.v1.CheckResult
-	14, // 11: cairn.meta.v1.NodeReport.restart_failure:type_name -> cairn.meta.v1.RestartFailure
-	12, // [12:12] is the sub-list for method output_type
-	12, // [12:12] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	6,  // 6: cairn.meta.v1.Rollout.control:type_name -> cairn.meta.v1.BatchNode
+	8,  // 7: cairn.meta.v1.Targets.documents:type_name -> cairn.meta.v1.DocumentTarget
+	9,  // 8: cairn.meta.v1.Targets.restart:type_name -> cairn.meta.v1.RestartTarget
+	10, // 9: cairn.meta.v1.Targets.rollouts:type_name -> cairn.meta.v1.RolloutProgress
+	12, // 10: cairn.meta.v1.NodeReport.documents:type_name -> cairn.meta.v1.DocumentStatus
+	13, // 11: cairn.meta.v1.NodeReport.checks:type_name -> cairn.meta.v1.CheckResult
+	14, // 12: cairn.meta.v1.NodeReport.restart_failure:type_name -> cairn.meta.v1.RestartFailure
+	13, // [13:13] is the sub-list for method output_type
+	13, // [13:13] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_rollout_proto_init() }

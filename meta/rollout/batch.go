@@ -3,6 +3,7 @@ package rollout
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -71,6 +72,8 @@ func stageName(stages []string, at int) string {
 		return "all"
 	case stages[at] == "1":
 		return "canary"
+	case stages[at] != zoneStage && !strings.HasSuffix(stages[at], "%"):
+		return stages[at] + " nodes"
 	}
 	return stages[at]
 }

@@ -44,9 +44,10 @@ func (t timer) update(value string, now base.Instant) timer {
 type memory struct {
 	generation uint64
 	revision   int64        // at which it read the record. Reports from before say nothing about it
-	since      base.Instant // when it read it
+	since      base.Instant // when it read it, or resumed after a pause
 	progress   base.Instant // from which the deadline counts
 	inForce    int          // most nodes of the batch that had their target in force
+	late       []uint64     // nodes of the batch that have missed the deadline of a rollback; sorted
 	notBefore  base.Instant // of the next reservation
 	permit     permit
 	window     window
@@ -70,6 +71,11 @@ func NewDriver(now base.Instant) *Driver {
 func (d *Driver) SetState(now base.Instant, s *State) {
 	d.state = s
 	maps.DeleteFunc(d.heard, func(id uint64, _ heartbeat) bool { return s.member(id) == nil })
+	for _, n := range s.Members() {
+		if old, ok := d.heard[n.NodeId]; !ok || old.Incarnation < n.Incarnation { // it has just announced itself, or the driver is new
+			d.heard[n.NodeId] = heartbeat{&metapb.HeartbeatRequest{NodeId: n.NodeId, Incarnation: n.Incarnation}, now}
+		}
+	}
 	rollouts := map[uint64]*memory{}
 	for _, op := range s.Rollouts() {
 		m := d.rollouts[op.OpId]
@@ -95,7 +101,7 @@ func (d *Driver) SetState(now base.Instant, s *State) {
 	}
 }
 
-// OnHeartbeat records a heartbeat, and returns the sender's targets; nil before the first SetState. Neither may be modified afterwards.
+// OnHeartbeat records a heartbeat, and returns the sender's targets, or nil if it does not know them yet. Neither may be modified afterwards.
 func (d *Driver) OnHeartbeat(now base.Instant, h *metapb.HeartbeatRequest) *metapb.Targets {
 	d.listen(now)
 	d.last = now
@@ -105,7 +111,8 @@ func (d *Driver) OnHeartbeat(now base.Instant, h *metapb.HeartbeatRequest) *meta
 			m.window.add(h)
 		}
 	}
-	if d.state == nil {
+	// A node that has just started cannot recognize the targets of a deposed driver as old, and could get a version that was rolled back.
+	if d.state == nil || len(d.rollouts) > 0 && d.state.member(h.NodeId).GetIncarnation() < h.Incarnation {
 		return nil
 	}
 	return d.targets(now, h.NodeId)
@@ -116,7 +123,7 @@ func (d *Driver) listen(now base.Instant) {
 	if now.Sub(d.last) > deafAfter {
 		d.listening = now
 		for _, m := range d.rollouts {
-			m.progress, m.window = now, newWindow(now)
+			m.since, m.progress, m.window = now, now, newWindow(now)
 		}
 	}
 }

@@ -79,11 +79,34 @@ func (t traffic) relativeTo(control traffic) (latency, errors float64) {
 	return float64(max(t.latency, latencyFloor)) / float64(max(control.latency, latencyFloor)), max(t.errors, errorFloor) / max(control.errors, errorFloor)
 }
 
-// control returns the traffic of a typical node that no operation has reserved.
+// chooseControl returns the busiest unreserved nodes, and their median traffic, to which their own is related.
+func (s *step) chooseControl() (control []*metapb.BatchNode, median traffic) {
+	busy := map[uint64]traffic{}
+	ids := without(slices.Sorted(maps.Keys(s.m.window.samples)), operation.NodesOnHold(s.state.Operations))
+	for _, id := range ids {
+		busy[id] = s.m.window.of(id)
+	}
+	slices.SortStableFunc(ids, func(a, b uint64) int { return cmp.Compare(busy[b].requests, busy[a].requests) })
+	var all []traffic
+	for _, id := range ids[:min(len(ids), maxControl)] {
+		control, all = append(control, &metapb.BatchNode{NodeId: id}), append(all, busy[id])
+	}
+	median = summarize(all)
+	for _, c := range control {
+		c.Latency, c.Errors = busy[c.NodeId].relativeTo(median)
+	}
+	return control, median
+}
+
+// control returns the traffic that the median node of the control group would have now. Each node is scaled by its former ratio to that one. Otherwise the result
+// would jump whenever a fast or a slow node fails or is reserved.
 func (s *step) control() traffic {
 	var all []traffic
-	for _, id := range without(slices.Sorted(maps.Keys(s.m.window.samples)), operation.NodesOnHold(s.state.Operations)) {
-		all = append(all, s.m.window.of(id))
+	away := operation.NodesOnHold(s.state.Operations)
+	for _, c := range s.r.Control {
+		if t := s.m.window.of(c.NodeId); t.latency > 0 && !has(away, c.NodeId) {
+			all = append(all, traffic{t.requests, time.Duration(float64(max(t.latency, latencyFloor)) / c.Latency), max(t.errors, errorFloor) / c.Errors})
+		}
 	}
 	return summarize(all)
 }
@@ -103,7 +126,8 @@ func (s *step) judge() *Change {
 		s.m.window = newWindow(s.now)
 		return s.wait("%s", unknown)
 	}
-	if s.now.Sub(s.m.window.since) >= millis(s.r.Policy.BakeMillis)/goodWindows {
+	unheard := func(id uint64) bool { return s.heard[id].at <= s.m.window.since } // it would seem to serve no requests
+	if s.now.Sub(s.m.window.since) >= millis(s.r.Policy.BakeMillis)/goodWindows && !slices.ContainsFunc(s.op.Nodes, unheard) {
 		s.closeWindow()
 	}
 	worst, at := &score{good: goodWindows + 1}, uint64(0)
@@ -132,7 +156,7 @@ func (s *step) unhealthy(b *metapb.BatchNode) (why string, known bool) {
 		return "went down", true
 	case s.state.member(b.NodeId).Incarnation != b.Incarnation:
 		return "restarted unexpectedly", true
-	case report == nil || s.now.Sub(s.heard[b.NodeId].at) > deafAfter:
+	case s.silent(b.NodeId):
 		return "has not reported yet", false
 	case report.Problem != "" && report.Problem != b.Problem:
 		return "is not healthy: " + report.Problem, true
@@ -188,7 +212,7 @@ func (s *step) compare(b *metapb.BatchNode, own, control traffic) (verdict strin
 	case b.Latency == 0 || latency == 0:
 		return "is healthy, with too few requests to compare", false
 	case errors/b.Errors > limit:
-		return fmt.Sprintf("fails %.1f %% of its requests, other nodes %.1f %%", 100*own.errors, 100*control.errors), true
+		return fmt.Sprintf("fails %.1f %% of its requests, more than before", 100*own.errors), true
 	}
 	round := func(d time.Duration) time.Duration { return d.Round(100 * time.Microsecond) }
 	return fmt.Sprintf("has %.1f × its former latency (%s, other nodes %s)", latency/b.Latency, round(own.latency), round(control.latency)), latency/b.Latency > limit

@@ -23,6 +23,8 @@ const (
 	errorFloor   = 0.01
 	// manyLeaders is the number of leaders from which a restarted node must have traffic. With fewer, it may have received only idle ones.
 	manyLeaders = 8
+	// maxControl limits the nodes that a batch is compared with, because they are stored. The median of so many is steady.
+	maxControl = 15
 	// maxSamples limits the heartbeats of one node in a window. The latest ones count.
 	maxSamples = 600
 	// maxBatch limits the nodes that change together.

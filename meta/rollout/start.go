@@ -37,7 +37,7 @@ func Start(asked *metapb.Rollout, id uint64, s *State, nowMicros int64) (*metapb
 	for _, other := range s.Rollouts() {
 		switch o := other.Rollout; {
 		case o.Document != r.Document: // restarts and upgrades have none, and exclude each other
-		case o.Kind == r.Kind && r.Kind != restart && o.To == r.To && o.Binary == r.Binary && !o.Reverting:
+		case o.Kind == r.Kind && r.Kind != restart && o.To == r.To && o.TtlMillis == r.TtlMillis && o.Binary == r.Binary && !o.Reverting:
 			return other, nil
 		default:
 			return nil, refuse(fmt.Sprintf("operation %d (%s) is active", other.OpId, operation.Describe(other)),
@@ -139,7 +139,9 @@ func revert(op *metapb.Operation) {
 	}
 }
 
-func release(op *metapb.Operation) { op.Nodes, op.Rollout.Batch, op.Rollout.Phase = nil, nil, noBatch }
+func release(op *metapb.Operation) {
+	op.Nodes, op.Rollout.Batch, op.Rollout.Control, op.Rollout.Phase = nil, nil, nil, noBatch
+}
 
 // complete returns a document after a successful rollout.
 func complete(d *metapb.Document, r *metapb.Rollout) *metapb.Document {
@@ -148,6 +150,9 @@ func complete(d *metapb.Document, r *metapb.Rollout) *metapb.Document {
 		d.Previous = d.Stable
 	}
 	d.Stable, d.TtlMillis, d.Policy = r.To, r.TtlMillis, r.Policy
+	if d.Stable == d.Previous { // it would expire in favor of itself
+		d.TtlMillis = 0
+	}
 	d.Features = union(d.Features, r.Features)
 	return d
 }

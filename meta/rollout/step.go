@@ -13,7 +13,9 @@ import (
 
 // Step returns the next change of any rollout, or nil if all wait; their reasons are then in the targets. The survey must have begun after SetState.
 func (d *Driver) Step(now base.Instant, nowMicros int64, survey Survey) *Change {
-	d.listen(now)
+	if d.listen(now); survey.Began() < d.listening {
+		return nil // it was paused since, and may have been deposed
+	}
 	for _, op := range d.state.Rollouts() {
 		s := &step{Driver: d, op: op, r: op.Rollout, m: d.rollouts[op.OpId], survey: survey, now: now, nowMicros: nowMicros}
 		s.m.permit, s.m.waiting = permit{}, ""
@@ -70,6 +72,9 @@ func (s *step) reserve() *Change {
 	}
 	if len(candidates) == 0 && len(s.r.Passed) == 0 && len(left) > 0 && !s.r.Reverting {
 		return s.wait("all of its nodes are down: %s", operation.FormatNodes(left)) // an untried version must not become the stable one
+	}
+	if members := s.state.scope(&metapb.Rollout{Kind: config}); len(candidates) == 0 && len(left) > 0 && 2*len(filter(members, s.up)) < len(members) {
+		return s.wait("most nodes send no heartbeats") // they probably run, and would all change at once
 	}
 	if len(candidates) == 0 {
 		return s.end(left)
@@ -140,8 +145,8 @@ func (s *step) tell() *Change {
 	if up := filter(s.op.Nodes, s.up); len(up) < len(s.op.Nodes) && !s.r.Reverting {
 		return s.change("released "+operation.FormatNodes(s.op.Nodes)+": a node went down", release)
 	}
-	if s.survey.Began().Sub(s.m.since) < millis(s.r.Policy.SettleMillis) {
-		return s.wait("%s reserved; the schedulers stop moving replicas there", operation.FormatNodes(s.op.Nodes))
+	if s.settling() {
+		return nil
 	}
 	if why := s.unsafe(s.op.Nodes); why != "" && s.r.Reverting {
 		return s.wait("%s is not safe to stop: %s", operation.FormatNodes(s.op.Nodes), why)
@@ -149,16 +154,30 @@ func (s *step) tell() *Change {
 		s.m.notBefore = s.now.Add(retryUnsafe)
 		return s.change(fmt.Sprintf("released %s: %s", operation.FormatNodes(s.op.Nodes), why), release)
 	}
+	if i := slices.IndexFunc(s.op.Nodes, s.silent); i >= 0 && !s.r.Reverting { // if it has crashed, the change would be blamed
+		return s.wait("%s has not reported yet", base.NodeID(s.op.Nodes[i]))
+	}
 	var batch []*metapb.BatchNode
-	control := s.control()
+	control, median := s.chooseControl()
 	for _, id := range s.op.Nodes {
 		b := &metapb.BatchNode{NodeId: id, Incarnation: s.state.member(id).GetIncarnation(), Leaders: s.survey.Leaders(id), Problem: s.report(s.m, id).GetProblem()}
 		if own := s.m.window.of(id); own.requests >= minRequests {
-			b.Latency, b.Errors = own.relativeTo(control)
+			b.Latency, b.Errors = own.relativeTo(median)
 		}
 		batch = append(batch, b)
 	}
-	return s.change("changing "+operation.FormatNodes(s.op.Nodes), func(op *metapb.Operation) { op.Rollout.Phase, op.Rollout.Batch = applying, batch })
+	return s.change("changing "+operation.FormatNodes(s.op.Nodes), func(op *metapb.Operation) {
+		op.Rollout.Phase, op.Rollout.Batch, op.Rollout.Control = applying, batch, control
+	})
+}
+
+// settling reports whether the survey is too early to reflect all moves that were decided before the reservation.
+func (s *step) settling() bool {
+	early := s.survey.Began().Sub(s.m.since) < millis(s.r.Policy.SettleMillis)
+	if early {
+		s.wait("%s reserved; the schedulers stop moving replicas there", operation.FormatNodes(s.op.Nodes))
+	}
+	return early
 }
 
 // await waits until the batch has its target in force. Its nodes restart one after the other.
@@ -173,8 +192,13 @@ func (s *step) await() *Change {
 		switch overdue := s.now.Sub(s.m.progress) > millis(s.r.Policy.DeadlineMillis); {
 		case why == "":
 			inForce++
-		case (refused || overdue) && s.r.Reverting:
+		case refused && s.r.Reverting || has(s.m.late, b.NodeId):
 			late = append(late, b.NodeId)
+		case overdue && s.r.Reverting:
+			late, s.m.late = append(late, b.NodeId), union(s.m.late, []uint64{b.NodeId})
+			if s.r.Kind == upgrade { // the next node has not been asked yet
+				s.m.progress = s.now
+			}
 		case refused:
 			return s.fail("%s %s", base.NodeID(b.NodeId), why)
 		case s.blocked(b):
@@ -274,6 +298,9 @@ func (s *step) blocked(b *metapb.BatchNode) bool {
 	if target == nil {
 		return false
 	}
+	if b.Incarnation == 0 && s.settling() { // it was baking until Resume
+		return true
+	}
 	if why := s.unsafe(s.op.Nodes); why != "" {
 		s.wait("%s is not safe to stop: %s", base.NodeID(b.NodeId), why)
 		return true
@@ -290,7 +317,8 @@ func (s *step) end(down []uint64) *Change {
 		if s.r.Failure != "" {
 			state, outcome = failed, s.r.Failure
 		}
-		if down = union(down, s.r.Unreverted); s.r.Kind != restart && len(down) == 0 {
+		down = union(down, filter(s.r.Unreverted, func(id uint64) bool { return s.state.member(id) != nil }))
+		if s.r.Kind != restart && len(down) == 0 {
 			outcome += "; rolled back"
 		}
 	}
@@ -335,6 +363,11 @@ func (s *step) wait(format string, args ...any) *Change {
 }
 
 func (s *step) up(id uint64) bool { return !s.down(s.now, id) }
+
+// silent reports whether a node has no recent report.
+func (s *step) silent(id uint64) bool {
+	return s.report(s.m, id) == nil || s.now.Sub(s.heard[id].at) > deafAfter
+}
 
 // unsafe judges a batch together with all other nodes that may stop.
 func (s *step) unsafe(batch []uint64) string {
