@@ -1,0 +1,81 @@
+package rollout_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/rollout"
+)
+
+// Tests of single messages that arrive at the worst moment. Random runs seldom produce them.
+
+func TestNodeObeysOnlyCurrentTargets(t *testing.T) {
+	restart := func(revision int64, incarnation uint64) *metapb.Targets {
+		return &metapb.Targets{Revision: revision, Restart: &metapb.RestartTarget{Incarnation: incarnation}}
+	}
+	n := rollout.NewNode(2)
+	for _, c := range []struct {
+		name    string
+		targets *metapb.Targets
+		age     time.Duration
+		want    bool
+	}{
+		{"for the previous start", restart(5, 1), 0, false},
+		{"from an older revision", restart(4, 2), 0, false},
+		{"in a late answer", restart(5, 2), 3 * time.Second, false},
+		{"in time", restart(5, 2), time.Second, true},
+		{"repeated", restart(5, 2), 0, false},
+	} {
+		if got := n.Accept(c.targets, c.age) != nil; got != c.want {
+			t.Errorf("restart %s: got %t, want %t", c.name, got, c.want)
+		}
+	}
+}
+
+// play carries out actions of a story, each a verb and its arguments.
+func play(t *testing.T, w *world, actions ...[2]string) {
+	t.Helper()
+	for _, a := range actions {
+		if err := w.act(a[0], a[1]); err != nil || w.violation != "" {
+			t.Fatalf("%v: %v\n%s", a, err, &w.log)
+		}
+	}
+}
+
+// The canary's last report shows the stable version, but only because it is from before the new one.
+func TestOldReportDoesNotConfirmRollback(t *testing.T) {
+	w := newWorld(1, 3)
+	play(t, w, [2]string{"config", `document:"storage" to:2`}, [2]string{"until", "changing n1"}, [2]string{"run", "2s"})
+	n := w.node(1)
+	play(t, w, [2]string{"mute", "n1"}, [2]string{"cancel", "1"}, [2]string{"run", "1s"})
+	h := n.heartbeat()
+	h.Report.Revision, h.Report.Documents = 1, []*metapb.DocumentStatus{{Name: "storage", Version: 1}}
+	w.leader().OnHeartbeat(w.now, h)
+	if play(t, w, [2]string{"run", "3s"}); len(w.sys.Operations[0].Nodes) == 0 {
+		t.Errorf("n1 was released\n%s", &w.log)
+	}
+}
+
+// A node that has just started cannot tell old targets from new ones.
+func TestDeposedDriverGivesNewStartNoTargets(t *testing.T) {
+	w := newWorld(1, 3)
+	play(t, w, [2]string{"config", `document:"storage" to:2`}, [2]string{"until", "in force on n1"})
+	deposed := w.leader()
+	play(t, w, [2]string{"failover"}, [2]string{"cancel", "1"}, [2]string{"finish"}, [2]string{"crash", "n1 1s"}, [2]string{"run", "1s"})
+	if got := deposed.OnHeartbeat(w.now, w.node(1).heartbeat()); got != nil {
+		t.Errorf("got targets from before the rollback: %v", got)
+	}
+}
+
+// While the driver was paused between its survey and its step, anything may have happened.
+func TestPausedDriverPermitsNoRestart(t *testing.T) {
+	w := newWorld(1, 3)
+	play(t, w, [2]string{"restart"}, [2]string{"until", "changing n1"}, [2]string{"run", "3s"})
+	d, survey := w.leader(), w.survey(true)
+	w.now = w.in(60)
+	d.Step(w.now, 0, survey)
+	if got := d.OnHeartbeat(w.now, w.node(1).heartbeat()).Restart; got != nil {
+		t.Errorf("got a restart by a survey that is a minute old: %v", got)
+	}
+}
