@@ -47,6 +47,7 @@ type memory struct {
 	since      base.Instant // when it read it, or resumed after a pause
 	progress   base.Instant // from which the deadline counts
 	inForce    int          // most nodes of the batch that had their target in force
+	asked      uint64       // the last node that got a permit
 	late       []uint64     // nodes of the batch that have missed the deadline of a rollback; sorted
 	notBefore  base.Instant // of the next reservation
 	permit     permit

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"fmt"
 	"math"
-	"net/url"
 	"strconv"
 	"strings"
 	"time"
@@ -60,8 +59,8 @@ func checkPolicy(r *metapb.Rollout) error {
 
 // IsURL reports whether a check is an HTTP request, as opposed to a program.
 func IsURL(check string) bool {
-	u, err := url.Parse(check)
-	return err == nil && (u.Scheme == "http" || u.Scheme == "https") && u.Host != ""
+	scheme, rest, _ := strings.Cut(check, "://")
+	return (scheme == "http" || scheme == "https") && rest != ""
 }
 
 // stageSize returns the number of nodes that have the change at the end of a stage, or 0 if the stage is invalid.

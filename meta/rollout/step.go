@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// Step returns the next change of any rollout, or nil if all wait; their reasons are then in the targets. The survey must have begun after SetState.
+// Step returns the next change of any rollout, or nil if all wait; their reasons are then in the targets. The survey must have started after SetState.
 func (d *Driver) Step(now base.Instant, nowMicros int64, survey Survey) *Change {
 	if d.listen(now); survey.Began() < d.listening {
 		return nil // it was paused since, and may have been deposed
@@ -183,7 +183,7 @@ func (s *step) settling() bool {
 // await waits until the batch has its target in force. Its nodes restart one after the other.
 func (s *step) await() *Change {
 	var late []uint64
-	inForce := 0
+	inForce, firstLate := 0, ""
 	for _, b := range s.r.Batch {
 		if inForce > s.m.inForce { // each node has the whole deadline
 			s.m.inForce, s.m.progress = inForce, s.now
@@ -209,20 +209,33 @@ func (s *step) await() *Change {
 		default:
 			return s.wait("%s %s", base.NodeID(b.NodeId), why)
 		}
+		if firstLate == "" && len(late) > 0 {
+			firstLate = fmt.Sprintf("%s %s", base.NodeID(b.NodeId), why)
+		}
 	}
 	if s.r.Reverting {
-		return s.change("rolled back "+operation.FormatNodes(s.op.Nodes), func(op *metapb.Operation) {
-			if op.Rollout.Passed = without(op.Rollout.Passed, op.Nodes); s.r.Kind != restart {
-				op.Rollout.Unreverted = union(op.Rollout.Unreverted, late)
-			}
-			release(op)
-		})
+		return s.reverted(late, firstLate)
 	}
 	return s.change("in force on "+operation.FormatNodes(s.op.Nodes), func(op *metapb.Operation) {
 		op.Rollout.Phase = baking
 		for _, b := range op.Rollout.Batch {
 			b.Incarnation = s.state.member(b.NodeId).GetIncarnation()
 		}
+	})
+}
+
+// reverted releases a batch of a rollback. why says what is wrong with the first of the late nodes.
+func (s *step) reverted(late []uint64, why string) *Change {
+	what := "rolled back " + operation.FormatNodes(s.op.Nodes)
+	if len(late) > 0 {
+		what = fmt.Sprintf("released %s, and gave up %s: %s", operation.FormatNodes(s.op.Nodes), operation.FormatNodes(late), why)
+	}
+	return s.change(what, func(op *metapb.Operation) {
+		r := op.Rollout
+		if r.Passed = without(r.Passed, op.Nodes); r.Kind != restart && len(late) > 0 {
+			r.Unreverted, r.Verdict = union(r.Unreverted, late), why
+		}
+		release(op)
 	})
 }
 
@@ -305,6 +318,9 @@ func (s *step) blocked(b *metapb.BatchNode) bool {
 		s.wait("%s is not safe to stop: %s", base.NodeID(b.NodeId), why)
 		return true
 	}
+	if s.m.asked != b.NodeId { // it may have been down for most of its deadline
+		s.m.asked, s.m.progress = b.NodeId, s.now
+	}
 	s.m.permit = permit{b.NodeId, target, s.now.Add(permitLasts)}
 	return false
 }
@@ -326,6 +342,9 @@ func (s *step) end(down []uint64) *Change {
 	case len(down) == 0:
 	case s.r.Reverting:
 		outcome += "; rolled back except for " + nodes + ", which did not confirm it"
+		if len(s.r.Unreverted) > 0 {
+			outcome += " (" + s.r.Verdict + ")"
+		}
 	case s.r.Kind == config:
 		outcome += "; down, and changed on return: " + nodes
 	default:
