@@ -9,8 +9,9 @@ import (
 
 // Only restricts the plans that Draw returns.
 type Only struct {
-	Classes []string // of faults, such as F01; none means all
-	Shards  bool     // every plan has shards
+	Classes  []string // of faults, such as F01; none means all
+	Shards   bool     // every plan has shards
+	Rollouts bool     // every plan has schedulers and rollouts; otherwise none has rollouts
 }
 
 // Draw returns the plan of a seed.
@@ -69,6 +70,7 @@ func Draw(seed uint64, only Only) *Plan {
 	drawTargeted(r, p, only)
 	drawCopies(r, p, only)
 	drawShards(r, p, only)
+	drawRollouts(p, only)
 	sort.SliceStable(p.Faults, func(i, j int) bool { return p.Faults[i].At < p.Faults[j].At })
 	return p
 }

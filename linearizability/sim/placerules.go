@@ -238,15 +238,20 @@ func (w *world) movedForMerge(id base.RangeID) bool {
 	return ok && w.now < a.until+reservationWindow+base.RequestTimeout
 }
 
-// hasLiveQuorum reports whether the live voters are a quorum in each half of a configuration.
+// hasLiveQuorum reports whether a range has a quorum of live voters.
 func (w *world) hasLiveQuorum(d *metapb.RangeDescriptor) bool {
+	return hasQuorum(d, func(n base.NodeID) bool { return w.hasLiveReplica(d, n) })
+}
+
+// hasQuorum reports whether the voters that count are a quorum in each half of a configuration.
+func hasQuorum(d *metapb.RangeDescriptor, counts func(base.NodeID) bool) bool {
 	var all, up [2]int
 	for _, rep := range d.Replicas {
 		inNew, inOld := desc.Votes(rep.Role)
 		for half, in := range []bool{inNew, inOld} {
 			if in {
 				all[half]++
-				if w.hasLiveReplica(d, base.NodeID(rep.NodeId)) {
+				if counts(base.NodeID(rep.NodeId)) {
 					up[half]++
 				}
 			}

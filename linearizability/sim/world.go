@@ -57,6 +57,7 @@ type world struct {
 	mergeGoals map[base.RangeID]mergeGoal
 	placements placementHistory
 	shards     []*shardInfo
+	rollouts   *rollouts // nil in runs without rollouts
 }
 
 // rangeInfo describes a range and the workload on it.
@@ -107,6 +108,9 @@ func newWorld(p *Plan, trace io.Writer) *world {
 	w.rules.tiling = newTiling(w)
 	if p.Allocator {
 		w.sys, w.mergeGoals, w.placements = newSystemTable(w), make(map[base.RangeID]mergeGoal), newPlacementHistory()
+	}
+	if p.Rollouts {
+		w.rollouts = newRollouts(w)
 	}
 	for i := range p.Nodes {
 		w.addNode(i)
@@ -165,7 +169,7 @@ func (w *world) discoverRange(d *metapb.RangeDescriptor) {
 func (w *world) addNode(i int) {
 	n := &node{w: w, i: i, id: base.NodeID(i + 1), rand: w.stream(fmt.Sprintf("node %d", i)), clock: newClock(ClockPlan{})}
 	n.storage = storage{disks: make([]shardDisk, len(w.shards)), claims: make([]shardClaim, len(w.shards)), rights: make(agentwire.Rights, 1+len(w.shards))}
-	n.wall = n.clock
+	n.wall, n.binary = n.clock, firstBinary
 	if i < len(w.plan.Clock) {
 		n.clock = newClock(w.plan.Clock[i])
 		n.wall = n.clock
@@ -272,6 +276,9 @@ func (w *world) run() {
 	}
 	if w.sys != nil {
 		w.sys.stepOperations()
+	}
+	if w.rollouts != nil {
+		w.rollouts.operate()
 	}
 	end := w.now + w.plan.Length
 	faults := newInjector(w)
