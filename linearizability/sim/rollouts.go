@@ -112,6 +112,11 @@ func (r *rollouts) operate() {
 func (r *rollouts) start() {
 	id := uint64(len(r.w.sys.ops) + 1)
 	asked := &metapb.Rollout{Policy: &metapb.RolloutPolicy{BakeMillis: 3000, DeadlineMillis: 20_000}}
+	for _, n := range r.state().Members() { // half of the nodes, to keep runs short; rollouts of settings have no scope
+		if r.rand.Int63n(2) == 0 {
+			asked.Scope = append(asked.Scope, n.NodeId)
+		}
+	}
 	switch bad := flaw(max(0, r.rand.Int63n(8)-4)); r.rand.Int63n(3) {
 	case 0:
 		asked.Kind, asked.Document, asked.To = metapb.RolloutKind_ROLLOUT_KIND_CONFIG, r.document.Name, id+1

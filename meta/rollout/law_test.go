@@ -125,8 +125,8 @@ func (w *world) request(number int) {
 	fresh := uint64(time.Duration(w.now) / time.Second)
 	r := &metapb.Rollout{Policy: &metapb.RolloutPolicy{BakeMillis: 9000, DeadlineMillis: 40_000, PauseOnFailure: w.chance(4)}}
 	var op *metapb.Operation
-	if active := slices.DeleteFunc(slices.Clone(w.sys.Operations), func(op *metapb.Operation) bool { return !operation.Active(op) }); len(active) > 0 {
-		op = active[w.rand.IntN(len(active))]
+	if all := slices.DeleteFunc(slices.Clone(w.sys.Operations), func(op *metapb.Operation) bool { return !operation.Active(op) }); len(all) > 0 {
+		op = all[w.rand.IntN(len(all))]
 	}
 	switch {
 	case number < 3:

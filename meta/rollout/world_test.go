@@ -45,6 +45,7 @@ type world struct {
 const (
 	binary      = "binary" // key in node.has
 	firstBinary = "0.2.0"
+	active      = metapb.NodeState_NODE_STATE_ACTIVE
 )
 
 var documents = []string{"storage", "proxy"}
@@ -336,7 +337,7 @@ func (w *world) join(release string) {
 	n := &node{w: w, id: uint64(len(w.nodes) + 1), has: map[string]string{binary: release}, history: newHistory()}
 	w.nodes = append(w.nodes, n)
 	w.write(func(s *rollout.State) {
-		s.Nodes = append(s.Nodes, &metapb.NodeRecord{NodeId: n.id, State: metapb.NodeState_NODE_STATE_ACTIVE, Locality: []*metapb.LocalityTier{{Key: "zone", Value: n.zone()}}})
+		s.Nodes = append(s.Nodes, &metapb.NodeRecord{NodeId: n.id, State: active, Locality: []*metapb.LocalityTier{{Key: "zone", Value: n.zone()}}})
 	})
 	n.start()
 }
@@ -358,7 +359,7 @@ func (n *node) start() {
 	n.incarnation++
 	n.core, n.report, n.has = rollout.NewNode(base.Incarnation(n.incarnation)), &metapb.NodeReport{}, map[string]string{binary: n.has[binary]}
 	n.caughtUpAt = max(n.caughtUpAt, n.w.in(3))
-	n.update(func(r *metapb.NodeRecord) { r.Incarnation, r.Version = n.incarnation, n.has[binary] })
+	n.update(func(r *metapb.NodeRecord) { r.State, r.Incarnation, r.Version = active, n.incarnation, n.has[binary] })
 }
 
 func (n *node) crash(until base.Instant) {
@@ -391,6 +392,8 @@ func (n *node) tick() {
 	case w.now < n.pausedUntil:
 	case n.core == nil && w.now >= n.startAt:
 		n.start()
+	case n.core == nil && w.now.Sub(n.wellAt) > 20*time.Second && w.sys.Nodes[n.id-1].State == active:
+		n.update(func(r *metapb.NodeRecord) { r.State = metapb.NodeState_NODE_STATE_FAILED })
 	case n.restart != nil && w.now >= n.stopAt:
 		n.stop()
 	}

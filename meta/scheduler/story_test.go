@@ -23,7 +23,8 @@ import (
 // scheduler (at=: starts a scheduler), dies (at=), run (for=), down and up (node=), state (node=, is=), cordon (node=), against (node=; the
 // reason why it refuses reservations), relocate (range=, voters=(…), lead=), becomes (another change of a range), slow (learners take a
 // minute to catch up), load (node=; its NodeLoad), pause (the last operation), deaf and hears (whether assignments reach the leaders), old
-// (leaders do not know withdrawals), why (range=), underway. The events of the schedulers and the changed ranges are printed.
+// (leaders do not know withdrawals), reserve (node=; for a rollout), bake (the last rollout), why (range=), underway.
+// The events of the schedulers and the changed ranges are printed.
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {
 		s := &story{}
@@ -100,6 +101,11 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) string {
 		s.w.ops = append(s.w.ops, op)
 	case "pause":
 		s.w.ops[len(s.w.ops)-1].State = metapb.OperationState_OPERATION_STATE_PAUSED
+	case "reserve":
+		s.w.ops = append(s.w.ops, &metapb.Operation{OpId: uint64(len(s.w.ops) + 1), Kind: metapb.OperationKind_OPERATION_KIND_ROLLOUT, Nodes: []uint64{node},
+			State: metapb.OperationState_OPERATION_STATE_RUNNING, Rollout: &metapb.Rollout{Phase: metapb.RolloutPhase_ROLLOUT_PHASE_RESERVED}})
+	case "bake":
+		s.w.ops[len(s.w.ops)-1].Rollout.Phase = metapb.RolloutPhase_ROLLOUT_PHASE_BAKING
 	case "becomes":
 		d := parse(t, c.Input)
 		s.w.ranges[base.RangeID(d.RangeId)].desc = d
