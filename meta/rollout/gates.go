@@ -132,16 +132,16 @@ func (s *step) judge() *Change {
 	}
 	worst, at := &score{good: goodWindows + 1}, uint64(0)
 	for _, id := range s.op.Nodes {
-		if sc := cmp.Or(s.m.scores[id], &score{last: "in force"}); sc.bad >= badWindows {
+		if sc := cmp.Or(s.m.scores[id], &score{last: "no verdict yet"}); sc.bad >= badWindows {
 			return s.fail("%s %s", base.NodeID(id), sc.last)
 		} else if sc.good < worst.good {
 			worst, at = sc, id
 		}
 	}
 	if worst.good < goodWindows {
-		return s.wait("%s %s; baking, %d of %d windows passed", base.NodeID(at), worst.last, worst.good, goodWindows)
+		return s.wait("%s is baking, %d of %d windows passed: %s", base.NodeID(at), worst.good, goodWindows, worst.last)
 	}
-	verdict := fmt.Sprintf("passed %s: %s", operation.FormatNodes(s.op.Nodes), s.m.scores[cmp.Or(at, s.op.Nodes[0])].last)
+	verdict := fmt.Sprintf("%s passed: %s", operation.FormatNodes(s.op.Nodes), s.m.scores[cmp.Or(at, s.op.Nodes[0])].last)
 	return s.change(verdict, func(op *metapb.Operation) {
 		op.Rollout.Passed, op.Rollout.Verdict = union(op.Rollout.Passed, op.Nodes), verdict
 		release(op)
@@ -157,7 +157,7 @@ func (s *step) unhealthy(b *metapb.BatchNode) (why string, known bool) {
 	case s.state.member(b.NodeId).Incarnation != b.Incarnation:
 		return "restarted unexpectedly", true
 	case s.silent(b.NodeId):
-		return "has not reported yet", false
+		return unreported, false
 	case report.Problem != "" && report.Problem != b.Problem:
 		return "is not healthy: " + report.Problem, true
 	}
@@ -206,14 +206,18 @@ func (s *step) compare(b *metapb.BatchNode, own, control traffic) (verdict strin
 	latency, errors := own.relativeTo(control)
 	switch {
 	case limit < 0:
-		return "is healthy", false
+		return "healthy", false
 	case b.Latency > 0 && control.latency > 0 && own.latency == 0 && (s.r.Kind == config || s.survey.Leaders(b.NodeId) >= manyLeaders):
 		return "serves no requests any more, while other nodes do", true
 	case b.Latency == 0 || latency == 0:
-		return "is healthy, with too few requests to compare", false
+		return "healthy, too few requests to compare", false
 	case errors/b.Errors > limit:
 		return fmt.Sprintf("fails %.1f %% of its requests, more than before", 100*own.errors), true
 	}
 	round := func(d time.Duration) time.Duration { return d.Round(100 * time.Microsecond) }
-	return fmt.Sprintf("has %.1f × its former latency (%s, other nodes %s)", latency/b.Latency, round(own.latency), round(control.latency)), latency/b.Latency > limit
+	verdict = fmt.Sprintf("%.1f × its former latency (%s, other nodes %s)", latency/b.Latency, round(own.latency), round(control.latency))
+	if latency/b.Latency > limit {
+		return "has " + verdict, true
+	}
+	return verdict, false
 }

@@ -75,9 +75,9 @@ func runWithFaults(seed uint64) *world {
 			}
 		}
 		w.schedule()
-		if w.run(time.Second); second%60 == 59 && w.sys == w.leader().read {
+		if w.run(time.Second); second > 100 && w.sys == w.leader().read {
 			for _, p := range w.waiting() {
-				w.require(p.Waiting != "", "operation %d does not say what it waits for", p.OpId)
+				w.require(p.Waiting != "" || w.now.Sub(w.changed[p.OpId]) < 6*time.Second || w.leader().proposed != nil, "operation %d does not say what it waits for", p.OpId)
 			}
 		}
 	}

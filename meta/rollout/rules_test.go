@@ -85,8 +85,8 @@ func (n *node) checkStop() {
 	if n.pausedUntil >= n.stopAt {
 		return // it was paused during its hand-over, so it is away already
 	}
-	n.planned = true
-	w.require(slices.Contains(op.Nodes, n.id), "%s stops, and is not reserved", n)
+	n.planned = !slices.Contains(op.Rollout.Unreverted, n.id) // a rollback may give it up while its answer is on the way
+	w.require(slices.Contains(op.Nodes, n.id) || !n.planned, "%s stops, and is not reserved", n)
 	for i, voters := range w.ranges {
 		left := slices.DeleteFunc(except(voters, []uint64{n.id}), func(id uint64) bool {
 			other := w.node(id)
@@ -155,8 +155,8 @@ func (w *world) checkDecision(c *rollout.Change) {
 func (w *world) onCommit(old, op *metapb.Operation) {
 	w.steps++
 	r, version := op.Rollout, goal(op.Rollout)
-	if len(r.Batch) > 0 && r.Batch[0].Latency == 0 && !r.Reverting && w.lossy && (w.flaws[version] == "slow" || w.flaws[version] == "shunned" || w.flaws[version] == "errors") {
-		delete(w.flaws, version) // the canary had no requests before, so no gate can find this flaw
+	if w.lossy && len(old.Rollout.Batch) == 0 && len(r.Batch) > 0 && (r.Batch[0].Latency == 0 || w.flaws[w.node(op.Nodes[0]).has[binary]] != "") {
+		delete(w.flaws, version) // the canary had no requests, or still has a bad binary, so the gates have nothing to compare with
 	}
 	overdue := w.now.Sub(w.changed[op.OpId]) >= time.Duration(r.Policy.DeadlineMillis)*time.Millisecond
 	for _, id := range except(old.Nodes, op.Nodes) {

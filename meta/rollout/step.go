@@ -61,7 +61,7 @@ func (s *step) reserve() *Change {
 	candidates := filter(left, s.up)
 	for _, id := range candidates {
 		if s.report(s.m, id) == nil {
-			return s.wait("%s has not reported yet", base.NodeID(id))
+			return s.wait("%s %s", base.NodeID(id), unreported)
 		}
 		if why := s.unable(id); why != "" && !s.r.Reverting {
 			return s.fail("%s %s", base.NodeID(id), why)
@@ -155,7 +155,7 @@ func (s *step) tell() *Change {
 		return s.change(fmt.Sprintf("released %s: %s", operation.FormatNodes(s.op.Nodes), why), release)
 	}
 	if i := slices.IndexFunc(s.op.Nodes, s.silent); i >= 0 && !s.r.Reverting { // if it has crashed, the change would be blamed
-		return s.wait("%s has not reported yet", base.NodeID(s.op.Nodes[i]))
+		return s.wait("%s %s", base.NodeID(s.op.Nodes[i]), unreported)
 	}
 	var batch []*metapb.BatchNode
 	control, median := s.chooseControl()
@@ -249,8 +249,8 @@ func (s *step) lacks(b *metapb.BatchNode) (why string, refused bool) {
 		return "restarted unexpectedly", true // the new settings may have crashed it
 	case !s.up(b.NodeId):
 		return "is down", false
-	case report == nil && s.r.Kind == config:
-		return "has not reported yet", false
+	case report == nil && (s.r.Kind == config || s.heard[b.NodeId].Incarnation == b.Incarnation):
+		return unreported, false
 	case report == nil || report.Restarting:
 		return "is restarting", false
 	case failure.GetOpId() == s.op.OpId && failure.GetBinary() == s.binary(b.NodeId):
@@ -376,8 +376,13 @@ func (s *step) change(what string, f func(*metapb.Operation)) *Change {
 	return &Change{Op: op, What: what}
 }
 
+// unreported is true of every node for a moment after each step, so wait mentions it only if it lasts.
+const unreported = "has not reported yet"
+
 func (s *step) wait(format string, args ...any) *Change {
-	s.m.waiting = fmt.Sprintf(format, args...)
+	if why := fmt.Sprintf(format, args...); !strings.HasSuffix(why, unreported) || s.now.Sub(s.m.since) > deafAfter {
+		s.m.waiting = why
+	}
 	return nil
 }
 
