@@ -261,7 +261,9 @@ func (p *process) rangeReports() (out []rangeReport) {
 			r, seen := rangeReport{descriptor: st.Descriptor, leader: p.n.id, term: st.Term}, p.ranges.observe(&st)
 			for _, rep := range st.Descriptor.Replicas {
 				node, replica := base.NodeID(rep.NodeId), base.ReplicaID(rep.ReplicaId)
-				caughtUp := slices.ContainsFunc(st.Progress, func(p raftgroup.Progress) bool { return p.Replica == replica && p.Match+change.CaughtUpEntries >= st.Last })
+				caughtUp := slices.ContainsFunc(st.Progress, func(p raftgroup.Progress) bool {
+					return p.Replica == replica && p.Match+change.CaughtUpEntries >= st.Last
+				})
 				if node != p.n.id && (!caughtUp || slices.Contains(seen.Down, node) || slices.Contains(seen.Lagging, replica)) {
 					r.behind = append(r.behind, node)
 				}
