@@ -148,9 +148,7 @@ func (s *step) tell() *Change {
 	if s.settling() {
 		return nil
 	}
-	if why := s.unsafe(s.op.Nodes); why != "" && s.r.Reverting {
-		return s.wait("%s is not safe to stop: %s", operation.FormatNodes(s.op.Nodes), why)
-	} else if why != "" {
+	if why := s.unsafe(s.op.Nodes); why != "" && len(s.r.Batch) == 0 { // a batch that has failed stays reserved; blocked judges its nodes
 		s.m.notBefore = s.now.Add(retryUnsafe)
 		return s.change(fmt.Sprintf("released %s: %s", operation.FormatNodes(s.op.Nodes), why), release)
 	}
@@ -314,7 +312,11 @@ func (s *step) blocked(b *metapb.BatchNode) bool {
 	if b.Incarnation == 0 && s.settling() { // it was baking until Resume
 		return true
 	}
-	if why := s.unsafe(s.op.Nodes); why != "" {
+	stopping := s.op.Nodes
+	if s.r.Reverting { // while the batch was baking, it may have received two voters of one range
+		stopping = union(s.m.late, []uint64{b.NodeId})
+	}
+	if why := s.unsafe(stopping); why != "" {
 		s.wait("%s is not safe to stop: %s", base.NodeID(b.NodeId), why)
 		return true
 	}

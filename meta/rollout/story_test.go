@@ -112,6 +112,9 @@ func (w *world) act(verb, rest string) error {
 		w.failover()
 	case "freeze-driver": // DURATION
 		w.leader().pausedUntil = w.now.Add(duration)
+	case "move": // the voters of r1, as three numbers
+		_, err := fmt.Sscan(rest, &w.ranges[0][0], &w.ranges[0][1], &w.ranges[0][2])
+		return err
 	case "join": // RELEASE
 		w.join(first)
 	default:
