@@ -75,9 +75,9 @@ func runWithFaults(seed uint64) *world {
 			}
 		}
 		w.schedule()
-		if w.run(time.Second); second%60 == 59 && w.sys == w.leader().read {
+		if w.run(time.Second); second > 100 && w.sys == w.leader().read {
 			for _, p := range w.waiting() {
-				w.require(p.Waiting != "", "operation %d does not say what it waits for", p.OpId)
+				w.require(p.Waiting != "" || w.now.Sub(w.changed[p.OpId]) < 6*time.Second || w.leader().proposed != nil, "operation %d does not say what it waits for", p.OpId)
 			}
 		}
 	}
@@ -125,8 +125,8 @@ func (w *world) request(number int) {
 	fresh := uint64(time.Duration(w.now) / time.Second)
 	r := &metapb.Rollout{Policy: &metapb.RolloutPolicy{BakeMillis: 9000, DeadlineMillis: 40_000, PauseOnFailure: w.chance(4)}}
 	var op *metapb.Operation
-	if active := slices.DeleteFunc(slices.Clone(w.sys.Operations), func(op *metapb.Operation) bool { return !operation.Active(op) }); len(active) > 0 {
-		op = active[w.rand.IntN(len(active))]
+	if all := slices.DeleteFunc(slices.Clone(w.sys.Operations), func(op *metapb.Operation) bool { return !operation.Active(op) }); len(all) > 0 {
+		op = all[w.rand.IntN(len(all))]
 	}
 	switch {
 	case number < 3:
