@@ -218,7 +218,7 @@ func (p printer) operation(op *metapb.Operation) error {
 	add("eta", v.eta())
 	add("reason", op.Rollout.GetReason())
 	if v.Outcome == "" {
-		add("stage", v.Stage)
+		add("stage", strings.Replace(v.Stage, "rollback", fmt.Sprintf("rolling back; follow it with cairn op watch %d", op.OpId), 1))
 		add("failure", p.nodes.withNames(v.Failure))
 	}
 	add("last verdict", p.nodes.withNames(v.Verdict))

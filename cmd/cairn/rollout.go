@@ -28,18 +28,20 @@ type rolloutFlags struct {
 	settle, bake, deadline time.Duration
 	slowdown               float64
 	onFailure              string
+	force                  bool
 }
 
 func addRollout(c *cobra.Command) *rolloutFlags {
 	f, def := &rolloutFlags{waitFlags: addWait(c)}, rollout.WithDefaults(nil)
 	fs := c.Flags()
 	fs.StringSliceVar(&f.stages, "stages", def.Stages, "nodes that have the change after each stage before the last: a `LIST` of numbers, percentages, and zone")
-	fs.DurationVar(&f.bake, "bake", time.Duration(def.BakeMillis)*time.Millisecond, "`DURATION` for which each batch must stay healthy")
+	fs.DurationVar(&f.bake, "bake", time.Duration(def.BakeMillis)*time.Millisecond, "`DURATION` for which each batch must stay healthy; at least 3s")
 	fs.Float64Var(&f.slowdown, "max-slowdown", def.MaxSlowdown, "fail if a node's latency or error rate grows by this `FACTOR`, relative to the other nodes; 0: never")
 	fs.StringArrayVar(&f.checks, "check", nil, "run this `CHECK` on each changed node: a URL, or the name of a program in STORE/checks; can be repeated")
 	fs.DurationVar(&f.deadline, "deadline", time.Duration(def.DeadlineMillis)*time.Millisecond, "fail if a node does not have the change in force after this `DURATION`")
 	fs.StringVar(&f.onFailure, "on-failure", "rollback", "`ACTION` after a failure: rollback, or pause until you resume or cancel")
 	fs.DurationVar(&f.settle, "settle", time.Duration(def.SettleMillis)*time.Millisecond, "`DURATION` between reserving a batch and changing it; shorten it only if no replicas move")
+	fs.BoolVar(&f.force, "force", false, "do not wait until every range and shard can spare the node, and accept that some may become unavailable")
 	completeValues(c, "on-failure", "rollback", "pause")
 	completeValues(c, "stages", "1,zone,25%", "1,10%,50%", "1")
 	return f
@@ -59,7 +61,7 @@ func (f *rolloutFlags) start(ctx context.Context, e env, cl clusterpb.ClusterCli
 	}
 	r.Policy = &metapb.RolloutPolicy{
 		Stages: f.stages, Checks: f.checks, SettleMillis: uint64(f.settle.Milliseconds()), BakeMillis: uint64(f.bake.Milliseconds()),
-		DeadlineMillis: uint64(f.deadline.Milliseconds()), MaxSlowdown: f.slowdown, PauseOnFailure: f.onFailure == "pause",
+		DeadlineMillis: uint64(f.deadline.Milliseconds()), MaxSlowdown: f.slowdown, PauseOnFailure: f.onFailure == "pause", Force: f.force,
 	}
 	if f.slowdown == 0 {
 		r.Policy.MaxSlowdown = -1

@@ -37,8 +37,10 @@ func Start(asked *metapb.Rollout, id uint64, s *State, nowMicros int64) (*metapb
 	for _, other := range s.Rollouts() {
 		switch o := other.Rollout; {
 		case o.Document != r.Document: // restarts and upgrades have none, and exclude each other
-		case o.Kind == r.Kind && r.Kind != restart && o.To == r.To && o.TtlMillis == r.TtlMillis && o.Binary == r.Binary && !o.Reverting:
+		case o.Kind == r.Kind && r.Kind != restart && o.To == r.To && o.TtlMillis == r.TtlMillis && o.Binary == r.Binary && !o.Reverting && proto.Equal(o.Policy, r.Policy):
 			return other, nil
+		case o.Reverting:
+			return nil, refuse(fmt.Sprintf("operation %d (%s) is rolling back", other.OpId, operation.Describe(other)), fmt.Sprintf("wait for it: cairn op watch %d", other.OpId))
 		default:
 			return nil, refuse(fmt.Sprintf("operation %d (%s) is active", other.OpId, operation.Describe(other)),
 				fmt.Sprintf("wait for it (cairn op watch %d), or roll it back (cairn op cancel %[1]d)", other.OpId))
@@ -66,9 +68,14 @@ func (s *State) requested(ids []uint64) ([]uint64, error) {
 
 // checkGoal refuses a rollout that cannot or need not happen. It leaves the nodes that already run the binary out of an upgrade.
 func (s *State) checkGoal(r *metapb.Rollout) error {
+	if n := len(s.Members()); r.Kind != config && n < 3 && !r.Policy.Force {
+		return refuse(fmt.Sprintf("a cluster with fewer than 3 nodes has no quorum while one restarts, and this one has %d", n), "add --force to accept the downtime")
+	}
 	switch r.Kind {
 	case config:
-		if r.To == r.From {
+		if r.To == r.From && s.Document(r.Document).GetTtlMillis() > 0 { // only the time to live changes
+			r.Exempt = s.scope(&metapb.Rollout{Kind: config})
+		} else if r.To == r.From {
 			return refuse(fmt.Sprintf("%s v%d is already the stable version", r.Document, r.To), "see which nodes have it with cairn config status "+r.Document)
 		}
 	case upgrade:
@@ -149,7 +156,8 @@ func complete(d *metapb.Document, r *metapb.Rollout) *metapb.Document {
 	if d.TtlMillis == 0 { // a temporary version is nothing to return to
 		d.Previous = d.Stable
 	}
-	d.Stable, d.TtlMillis, d.Policy = r.To, r.TtlMillis, r.Policy
+	d.Stable, d.TtlMillis, d.Policy = r.To, r.TtlMillis, proto.CloneOf(r.Policy)
+	d.Policy.Force = false      // it was meant for that moment
 	if d.Stable == d.Previous { // it would expire in favor of itself
 		d.TtlMillis = 0
 	}

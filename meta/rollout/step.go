@@ -204,6 +204,8 @@ func (s *step) await() *Change {
 			return nil
 		case overdue:
 			return s.fail("%s %s, after %s", base.NodeID(b.NodeId), why, millis(s.r.Policy.DeadlineMillis))
+		case s.r.Reverting && !s.up(b.NodeId):
+			return s.wait("%s %s; it is given up after %s", base.NodeID(b.NodeId), why, millis(s.r.Policy.DeadlineMillis))
 		default:
 			return s.wait("%s %s", base.NodeID(b.NodeId), why)
 		}
@@ -397,6 +399,9 @@ func (s *step) silent(id uint64) bool {
 
 // unsafe judges a batch together with all other nodes that may stop.
 func (s *step) unsafe(batch []uint64) string {
+	if s.r.Policy.Force {
+		return ""
+	}
 	return s.survey.Unsafe(union(batch, s.state.away(s.op)), s.r.Kind != config)
 }
 

@@ -250,3 +250,18 @@ func httpGet(t *testing.T, url string) string {
 	mustDo(t, err)
 	return string(body)
 }
+
+// A single node restarts only when forced to. Its command runs while it is stopped, and the supervisor gets the exit code for a restart.
+func TestForcedRestartOfSupervisedNode(t *testing.T) {
+	mark := filepath.Join(t.TempDir(), "mark")
+	c := startCluster(t, 1, "--supervised", "--restart-command", "touch "+mark)
+	c.wantOutput("add --force to accept the downtime\nexit 1", "restart --all")
+	c.wantOutput("started operation 1", "restart --all --force --settle 1ms --bake 3s")
+	if code := c.procs[0].wait(time.Minute); code != 75 {
+		t.Errorf("got exit code %d, want 75", code)
+	}
+	_, err := os.Stat(mark)
+	mustDo(t, err)
+	c.procs[0].start()
+	c.awaitOutput("1 of 1 nodes changed", "op show 1")
+}
