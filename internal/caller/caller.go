@@ -1,0 +1,76 @@
+// Package caller says who is at the other end of a connection. The code that accepts connections verifies that and puts it into the
+// context of each request; package node/auth decides what the caller may do.
+package caller
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// Kind says how a caller was verified.
+type Kind uint8
+
+const (
+	// Anonymous has proved nothing: a TLS connection without a client certificate. It may still log in with a password. It is the zero value, so
+	// a request whose caller was never set is refused.
+	Anonymous Kind = iota
+	// Insecure came over a plain connection to a node that accepts those. It has every right that `auth enable` has not taken away.
+	Insecure
+	// User has shown a client certificate.
+	User
+	// LocalAdmin came through the store's admin socket, or runs in the node's process.
+	LocalAdmin
+	// Agent came through the store's agent socket.
+	Agent
+	// Joiner has proved that it holds a join token, or the key of a node whose certificate has expired.
+	Joiner
+	// Node has shown the certificate of a member of the cluster.
+	Node
+)
+
+// Caller is a verified identity. It holds no secret, so it may be logged.
+type Caller struct {
+	Kind Kind
+	// Name is the common name of a User's certificate, or the id of a Joiner's token.
+	Name string
+	// Node is the id of a Node.
+	Node base.NodeID
+	// Address is the remote address of the connection as host:port. It is empty for sockets and within the process.
+	Address string
+}
+
+type contextKey struct{}
+
+// NewContext returns a context that carries c.
+func NewContext(ctx context.Context, c Caller) context.Context {
+	return context.WithValue(ctx, contextKey{}, &c)
+}
+
+// FromContext returns the caller that ctx carries, or an Anonymous one.
+func FromContext(ctx context.Context) Caller {
+	if c, ok := ctx.Value(contextKey{}).(*Caller); ok {
+		return *c
+	}
+	return Caller{}
+}
+
+// String names the caller as logs and events do, without its address.
+func (c Caller) String() string {
+	switch c.Kind {
+	case Insecure:
+		return "insecure"
+	case User:
+		return "user " + c.Name
+	case LocalAdmin:
+		return "local admin"
+	case Agent:
+		return "agent"
+	case Joiner:
+		return "token " + c.Name
+	case Node:
+		return fmt.Sprintf("node %d", c.Node)
+	}
+	return "anonymous"
+}
