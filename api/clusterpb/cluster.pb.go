@@ -9,6 +9,7 @@
 package clusterpb
 
 import (
+	_ "github.com/cairndb/cairn/api/accesspb"
 	metapb "github.com/cairndb/cairn/api/metapb"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -4668,7 +4669,7 @@ var File_api_clusterpb_cluster_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\"(\n" +
+	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\"(\n" +
 	"\x10ListNodesRequest\x12\x14\n" +
 	"\x05local\x18\x01 \x01(\bR\x05local\"~\n" +
 	"\x11ListNodesResponse\x120\n" +
@@ -5040,44 +5041,44 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x16FAILURE_KIND_THROTTLED\x10\x03\x12\x18\n" +
 	"\x14FAILURE_KIND_REFUSED\x10\x04\x12\x1f\n" +
 	"\x1bFAILURE_KIND_SEVERAL_RANGES\x10\x05\x12\x1c\n" +
-	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xcc\x13\n" +
-	"\aCluster\x12Q\n" +
-	"\bIdentity\x12!.cairn.cluster.v1.IdentityRequest\x1a\".cairn.cluster.v1.IdentityResponse\x12E\n" +
-	"\x04Init\x12\x1d.cairn.cluster.v1.InitRequest\x1a\x1e.cairn.cluster.v1.InitResponse\x12E\n" +
-	"\x04Join\x12\x1d.cairn.cluster.v1.JoinRequest\x1a\x1e.cairn.cluster.v1.JoinResponse\x12N\n" +
-	"\aConsent\x12 .cairn.cluster.v1.ConsentRequest\x1a!.cairn.cluster.v1.ConsentResponse\x12Q\n" +
-	"\bAnnounce\x12!.cairn.cluster.v1.AnnounceRequest\x1a\".cairn.cluster.v1.AnnounceResponse\x12K\n" +
-	"\x06Status\x12\x1f.cairn.cluster.v1.StatusRequest\x1a .cairn.cluster.v1.StatusResponse\x12W\n" +
+	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\x91\x15\n" +
+	"\aCluster\x12Y\n" +
+	"\bIdentity\x12!.cairn.cluster.v1.IdentityRequest\x1a\".cairn.cluster.v1.IdentityResponse\"\x06\u0083\x1c\x02\t\x05\x12L\n" +
+	"\x04Init\x12\x1d.cairn.cluster.v1.InitRequest\x1a\x1e.cairn.cluster.v1.InitResponse\"\x05\u0083\x1c\x01\a\x12L\n" +
+	"\x04Join\x12\x1d.cairn.cluster.v1.JoinRequest\x1a\x1e.cairn.cluster.v1.JoinResponse\"\x05\u0083\x1c\x01\t\x12U\n" +
+	"\aConsent\x12 .cairn.cluster.v1.ConsentRequest\x1a!.cairn.cluster.v1.ConsentResponse\"\x05\u0083\x1c\x01\t\x12X\n" +
+	"\bAnnounce\x12!.cairn.cluster.v1.AnnounceRequest\x1a\".cairn.cluster.v1.AnnounceResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
+	"\x06Status\x12\x1f.cairn.cluster.v1.StatusRequest\x1a .cairn.cluster.v1.StatusResponse\"\x05\u0083\x1c\x01\x05\x12^\n" +
 	"\n" +
-	"NodeStatus\x12#.cairn.cluster.v1.NodeStatusRequest\x1a$.cairn.cluster.v1.NodeStatusResponse\x12c\n" +
-	"\x0eCreateKeyspace\x12'.cairn.cluster.v1.CreateKeyspaceRequest\x1a(.cairn.cluster.v1.CreateKeyspaceResponse\x12]\n" +
-	"\fDropKeyspace\x12%.cairn.cluster.v1.DropKeyspaceRequest\x1a&.cairn.cluster.v1.DropKeyspaceResponse\x12`\n" +
-	"\rListKeyspaces\x12&.cairn.cluster.v1.ListKeyspacesRequest\x1a'.cairn.cluster.v1.ListKeyspacesResponse\x12W\n" +
+	"NodeStatus\x12#.cairn.cluster.v1.NodeStatusRequest\x1a$.cairn.cluster.v1.NodeStatusResponse\"\x05\u0083\x1c\x01\x05\x12j\n" +
+	"\x0eCreateKeyspace\x12'.cairn.cluster.v1.CreateKeyspaceRequest\x1a(.cairn.cluster.v1.CreateKeyspaceResponse\"\x05\u0083\x1c\x01\a\x12d\n" +
+	"\fDropKeyspace\x12%.cairn.cluster.v1.DropKeyspaceRequest\x1a&.cairn.cluster.v1.DropKeyspaceResponse\"\x05\u0083\x1c\x01\a\x12g\n" +
+	"\rListKeyspaces\x12&.cairn.cluster.v1.ListKeyspacesRequest\x1a'.cairn.cluster.v1.ListKeyspacesResponse\"\x05\u0083\x1c\x01\x05\x12^\n" +
 	"\n" +
-	"ListRanges\x12#.cairn.cluster.v1.ListRangesRequest\x1a$.cairn.cluster.v1.ListRangesResponse\x12W\n" +
+	"ListRanges\x12#.cairn.cluster.v1.ListRangesRequest\x1a$.cairn.cluster.v1.ListRangesResponse\"\x05\u0083\x1c\x01\x05\x12^\n" +
 	"\n" +
-	"SplitRange\x12#.cairn.cluster.v1.SplitRangeRequest\x1a$.cairn.cluster.v1.SplitRangeResponse\x12J\n" +
-	"\x05Check\x12\x1e.cairn.cluster.v1.CheckRequest\x1a\x1f.cairn.cluster.v1.CheckResponse0\x01\x12W\n" +
+	"SplitRange\x12#.cairn.cluster.v1.SplitRangeRequest\x1a$.cairn.cluster.v1.SplitRangeResponse\"\x05\u0083\x1c\x01\x06\x12Q\n" +
+	"\x05Check\x12\x1e.cairn.cluster.v1.CheckRequest\x1a\x1f.cairn.cluster.v1.CheckResponse\"\x05\u0083\x1c\x01\x050\x01\x12^\n" +
 	"\n" +
-	"MergeRange\x12#.cairn.cluster.v1.MergeRangeRequest\x1a$.cairn.cluster.v1.MergeRangeResponse\x12Z\n" +
-	"\vChangeShard\x12$.cairn.cluster.v1.ChangeShardRequest\x1a%.cairn.cluster.v1.ChangeShardResponse\x12T\n" +
-	"\tListNodes\x12\".cairn.cluster.v1.ListNodesRequest\x1a#.cairn.cluster.v1.ListNodesResponse\x12W\n" +
+	"MergeRange\x12#.cairn.cluster.v1.MergeRangeRequest\x1a$.cairn.cluster.v1.MergeRangeResponse\"\x05\u0083\x1c\x01\x06\x12a\n" +
+	"\vChangeShard\x12$.cairn.cluster.v1.ChangeShardRequest\x1a%.cairn.cluster.v1.ChangeShardResponse\"\x05\u0083\x1c\x01\x06\x12[\n" +
+	"\tListNodes\x12\".cairn.cluster.v1.ListNodesRequest\x1a#.cairn.cluster.v1.ListNodesResponse\"\x05\u0083\x1c\x01\x05\x12^\n" +
 	"\n" +
-	"ChangeNode\x12#.cairn.cluster.v1.ChangeNodeRequest\x1a$.cairn.cluster.v1.ChangeNodeResponse\x12c\n" +
-	"\x0eStartOperation\x12'.cairn.cluster.v1.StartOperationRequest\x1a(.cairn.cluster.v1.StartOperationResponse\x12c\n" +
-	"\x0eListOperations\x12'.cairn.cluster.v1.ListOperationsRequest\x1a(.cairn.cluster.v1.ListOperationsResponse\x12f\n" +
-	"\x0fChangeOperation\x12(.cairn.cluster.v1.ChangeOperationRequest\x1a).cairn.cluster.v1.ChangeOperationResponse\x12e\n" +
-	"\x0eWatchOperation\x12'.cairn.cluster.v1.WatchOperationRequest\x1a(.cairn.cluster.v1.WatchOperationResponse0\x01\x12T\n" +
-	"\tGetPolicy\x12\".cairn.cluster.v1.GetPolicyRequest\x1a#.cairn.cluster.v1.GetPolicyResponse\x12T\n" +
-	"\tSetPolicy\x12\".cairn.cluster.v1.SetPolicyRequest\x1a#.cairn.cluster.v1.SetPolicyResponse\x12W\n" +
+	"ChangeNode\x12#.cairn.cluster.v1.ChangeNodeRequest\x1a$.cairn.cluster.v1.ChangeNodeResponse\"\x05\u0083\x1c\x01\x06\x12j\n" +
+	"\x0eStartOperation\x12'.cairn.cluster.v1.StartOperationRequest\x1a(.cairn.cluster.v1.StartOperationResponse\"\x05\u0083\x1c\x01\x06\x12j\n" +
+	"\x0eListOperations\x12'.cairn.cluster.v1.ListOperationsRequest\x1a(.cairn.cluster.v1.ListOperationsResponse\"\x05\u0083\x1c\x01\x05\x12m\n" +
+	"\x0fChangeOperation\x12(.cairn.cluster.v1.ChangeOperationRequest\x1a).cairn.cluster.v1.ChangeOperationResponse\"\x05\u0083\x1c\x01\x06\x12l\n" +
+	"\x0eWatchOperation\x12'.cairn.cluster.v1.WatchOperationRequest\x1a(.cairn.cluster.v1.WatchOperationResponse\"\x05\u0083\x1c\x01\x050\x01\x12[\n" +
+	"\tGetPolicy\x12\".cairn.cluster.v1.GetPolicyRequest\x1a#.cairn.cluster.v1.GetPolicyResponse\"\x05\u0083\x1c\x01\x05\x12[\n" +
+	"\tSetPolicy\x12\".cairn.cluster.v1.SetPolicyRequest\x1a#.cairn.cluster.v1.SetPolicyResponse\"\x05\u0083\x1c\x01\a\x12^\n" +
 	"\n" +
-	"SafeToStop\x12#.cairn.cluster.v1.SafeToStopRequest\x1a$.cairn.cluster.v1.SafeToStopResponse\x12]\n" +
-	"\fExplainRange\x12%.cairn.cluster.v1.ExplainRangeRequest\x1a&.cairn.cluster.v1.ExplainRangeResponse\x12`\n" +
-	"\rTransferRange\x12&.cairn.cluster.v1.TransferRangeRequest\x1a'.cairn.cluster.v1.TransferRangeResponse\x12W\n" +
+	"SafeToStop\x12#.cairn.cluster.v1.SafeToStopRequest\x1a$.cairn.cluster.v1.SafeToStopResponse\"\x05\u0083\x1c\x01\x05\x12d\n" +
+	"\fExplainRange\x12%.cairn.cluster.v1.ExplainRangeRequest\x1a&.cairn.cluster.v1.ExplainRangeResponse\"\x05\u0083\x1c\x01\x05\x12g\n" +
+	"\rTransferRange\x12&.cairn.cluster.v1.TransferRangeRequest\x1a'.cairn.cluster.v1.TransferRangeResponse\"\x05\u0083\x1c\x01\x06\x12^\n" +
 	"\n" +
-	"ListShards\x12#.cairn.cluster.v1.ListShardsRequest\x1a$.cairn.cluster.v1.ListShardsResponse\x12W\n" +
+	"ListShards\x12#.cairn.cluster.v1.ListShardsRequest\x1a$.cairn.cluster.v1.ListShardsResponse\"\x05\u0083\x1c\x01\x05\x12^\n" +
 	"\n" +
-	"ListEvents\x12#.cairn.cluster.v1.ListEventsRequest\x1a$.cairn.cluster.v1.ListEventsResponseB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
+	"ListEvents\x12#.cairn.cluster.v1.ListEventsRequest\x1a$.cairn.cluster.v1.ListEventsResponse\"\x05\u0083\x1c\x01\x05B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
 
 var (
 	file_api_clusterpb_cluster_proto_rawDescOnce sync.Once

@@ -87,7 +87,7 @@ type ClusterClient interface {
 	ChangeShard(ctx context.Context, in *ChangeShardRequest, opts ...grpc.CallOption) (*ChangeShardResponse, error)
 	// ListNodes returns the members of the cluster, with their health and the reasons for their states.
 	ListNodes(ctx context.Context, in *ListNodesRequest, opts ...grpc.CallOption) (*ListNodesResponse, error)
-	// ChangeNode cordons, uncordons or recommissions a node, or permanently removes a dead one.
+	// ChangeNode cordons, uncordons or recommissions a node, or permanently removes a dead one. Removing needs the role admin.
 	ChangeNode(ctx context.Context, in *ChangeNodeRequest, opts ...grpc.CallOption) (*ChangeNodeResponse, error)
 	// StartOperation drains or decommissions nodes, or relocates a range. If the operation could not complete, it returns an error with alternatives.
 	StartOperation(ctx context.Context, in *StartOperationRequest, opts ...grpc.CallOption) (*StartOperationResponse, error)
@@ -98,7 +98,8 @@ type ClusterClient interface {
 	WatchOperation(ctx context.Context, in *WatchOperationRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchOperationResponse], error)
 	GetPolicy(ctx context.Context, in *GetPolicyRequest, opts ...grpc.CallOption) (*GetPolicyResponse, error)
 	SetPolicy(ctx context.Context, in *SetPolicyRequest, opts ...grpc.CallOption) (*SetPolicyResponse, error)
-	// SafeToStop reports whether a set of nodes can be stopped at the same time. With hold_micros, the cluster keeps them safe to stop for that long.
+	// SafeToStop reports whether a set of nodes can be stopped at the same time. With hold_micros, the cluster keeps them safe to stop for that long,
+	// which needs the role operator.
 	SafeToStop(ctx context.Context, in *SafeToStopRequest, opts ...grpc.CallOption) (*SafeToStopResponse, error)
 	// ExplainRange returns the scheduler's current decision for a range, with its reasons.
 	ExplainRange(ctx context.Context, in *ExplainRangeRequest, opts ...grpc.CallOption) (*ExplainRangeResponse, error)
@@ -452,7 +453,7 @@ type ClusterServer interface {
 	ChangeShard(context.Context, *ChangeShardRequest) (*ChangeShardResponse, error)
 	// ListNodes returns the members of the cluster, with their health and the reasons for their states.
 	ListNodes(context.Context, *ListNodesRequest) (*ListNodesResponse, error)
-	// ChangeNode cordons, uncordons or recommissions a node, or permanently removes a dead one.
+	// ChangeNode cordons, uncordons or recommissions a node, or permanently removes a dead one. Removing needs the role admin.
 	ChangeNode(context.Context, *ChangeNodeRequest) (*ChangeNodeResponse, error)
 	// StartOperation drains or decommissions nodes, or relocates a range. If the operation could not complete, it returns an error with alternatives.
 	StartOperation(context.Context, *StartOperationRequest) (*StartOperationResponse, error)
@@ -463,7 +464,8 @@ type ClusterServer interface {
 	WatchOperation(*WatchOperationRequest, grpc.ServerStreamingServer[WatchOperationResponse]) error
 	GetPolicy(context.Context, *GetPolicyRequest) (*GetPolicyResponse, error)
 	SetPolicy(context.Context, *SetPolicyRequest) (*SetPolicyResponse, error)
-	// SafeToStop reports whether a set of nodes can be stopped at the same time. With hold_micros, the cluster keeps them safe to stop for that long.
+	// SafeToStop reports whether a set of nodes can be stopped at the same time. With hold_micros, the cluster keeps them safe to stop for that long,
+	// which needs the role operator.
 	SafeToStop(context.Context, *SafeToStopRequest) (*SafeToStopResponse, error)
 	// ExplainRange returns the scheduler's current decision for a range, with its reasons.
 	ExplainRange(context.Context, *ExplainRangeRequest) (*ExplainRangeResponse, error)

@@ -35,20 +35,24 @@ const (
 	Kind_KIND_COPY_DELETED   Kind = 6
 	Kind_KIND_AGENT_DETACHED Kind = 7
 	Kind_KIND_AGENT_ATTACHED Kind = 8
+	Kind_KIND_CALLED         Kind = 20 // audit: a call that needs root, operator or admin, or a join, with its outcome
+	Kind_KIND_DENIED         Kind = 21 // audit: a call was refused for its caller's identity, permissions or limits
 )
 
 // Enum value maps for Kind.
 var (
 	Kind_name = map[int32]string{
-		0: "KIND_UNSPECIFIED",
-		1: "KIND_LEADER_CHANGED",
-		2: "KIND_POSSIBLE_LOSS",
-		3: "KIND_REFUSED",
-		4: "KIND_COPY_LOST",
-		5: "KIND_COPY_UNKNOWN",
-		6: "KIND_COPY_DELETED",
-		7: "KIND_AGENT_DETACHED",
-		8: "KIND_AGENT_ATTACHED",
+		0:  "KIND_UNSPECIFIED",
+		1:  "KIND_LEADER_CHANGED",
+		2:  "KIND_POSSIBLE_LOSS",
+		3:  "KIND_REFUSED",
+		4:  "KIND_COPY_LOST",
+		5:  "KIND_COPY_UNKNOWN",
+		6:  "KIND_COPY_DELETED",
+		7:  "KIND_AGENT_DETACHED",
+		8:  "KIND_AGENT_ATTACHED",
+		20: "KIND_CALLED",
+		21: "KIND_DENIED",
 	}
 	Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":    0,
@@ -60,6 +64,8 @@ var (
 		"KIND_COPY_DELETED":   6,
 		"KIND_AGENT_DETACHED": 7,
 		"KIND_AGENT_ATTACHED": 8,
+		"KIND_CALLED":         20,
+		"KIND_DENIED":         21,
 	}
 )
 
@@ -92,16 +98,19 @@ func (Kind) EnumDescriptor() ([]byte, []int) {
 
 // Event is something that happened on a node and that an operator may ask about later. It never contains values or secrets.
 type Event struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`             // node that recorded it
-	Seq           uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`                                 // increases on that node, also across restarts
-	UnixMicros    int64                  `protobuf:"varint,3,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // by that node's clock
-	Kind          Kind                   `protobuf:"varint,4,opt,name=kind,proto3,enum=cairn.event.v1.Kind" json:"kind,omitempty"`
-	Message       string                 `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`                            // details and cause, without repeating the other fields
-	Group         string                 `protobuf:"bytes,6,opt,name=group,proto3" json:"group,omitempty"`                                // shard group or keyspace; empty: none
-	Shard         *uint32                `protobuf:"varint,7,opt,name=shard,proto3,oneof" json:"shard,omitempty"`                         // unset: not about a single shard
-	Epoch         uint64                 `protobuf:"varint,8,opt,name=epoch,proto3" json:"epoch,omitempty"`                               // of the shard; 0: none
-	PeerNodeId    uint64                 `protobuf:"varint,9,opt,name=peer_node_id,json=peerNodeId,proto3" json:"peer_node_id,omitempty"` // other node involved, such as the previous leader; 0: none
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	NodeId     uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`             // node that recorded it
+	Seq        uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`                                 // increases on that node, also across restarts
+	UnixMicros int64                  `protobuf:"varint,3,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // by that node's clock
+	Kind       Kind                   `protobuf:"varint,4,opt,name=kind,proto3,enum=cairn.event.v1.Kind" json:"kind,omitempty"`
+	Message    string                 `protobuf:"bytes,5,opt,name=message,proto3" json:"message,omitempty"`                            // details and cause, without repeating the other fields
+	Group      string                 `protobuf:"bytes,6,opt,name=group,proto3" json:"group,omitempty"`                                // shard group or keyspace; empty: none
+	Shard      *uint32                `protobuf:"varint,7,opt,name=shard,proto3,oneof" json:"shard,omitempty"`                         // unset: not about a single shard
+	Epoch      uint64                 `protobuf:"varint,8,opt,name=epoch,proto3" json:"epoch,omitempty"`                               // of the shard; 0: none
+	PeerNodeId uint64                 `protobuf:"varint,9,opt,name=peer_node_id,json=peerNodeId,proto3" json:"peer_node_id,omitempty"` // other node involved, such as the previous leader; 0: none
+	// Of the audit kinds:
+	Caller        string `protobuf:"bytes,20,opt,name=caller,proto3" json:"caller,omitempty"`                                    // such as "user alice"
+	CallerAddress string `protobuf:"bytes,21,opt,name=caller_address,json=callerAddress,proto3" json:"caller_address,omitempty"` // empty: on the node's machine
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -199,6 +208,20 @@ func (x *Event) GetPeerNodeId() uint64 {
 	return 0
 }
 
+func (x *Event) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
+}
+
+func (x *Event) GetCallerAddress() string {
+	if x != nil {
+		return x.CallerAddress
+	}
+	return ""
+}
+
 // Filter selects the events that match all fields that are set.
 type Filter struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -280,7 +303,7 @@ var File_api_eventpb_event_proto protoreflect.FileDescriptor
 
 const file_api_eventpb_event_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/eventpb/event.proto\x12\x0ecairn.event.v1\"\x8a\x02\n" +
+	"\x17api/eventpb/event.proto\x12\x0ecairn.event.v1\"\xc9\x02\n" +
 	"\x05Event\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x1f\n" +
@@ -292,7 +315,9 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\x05shard\x18\a \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x14\n" +
 	"\x05epoch\x18\b \x01(\x04R\x05epoch\x12 \n" +
 	"\fpeer_node_id\x18\t \x01(\x04R\n" +
-	"peerNodeIdB\b\n" +
+	"peerNodeId\x12\x16\n" +
+	"\x06caller\x18\x14 \x01(\tR\x06caller\x12%\n" +
+	"\x0ecaller_address\x18\x15 \x01(\tR\rcallerAddressB\b\n" +
 	"\x06_shard\"\xb4\x01\n" +
 	"\x06Filter\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
@@ -300,7 +325,7 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12*\n" +
 	"\x05kinds\x18\x04 \x03(\x0e2\x14.cairn.event.v1.KindR\x05kinds\x12*\n" +
 	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicrosB\b\n" +
-	"\x06_shard*\xd3\x01\n" +
+	"\x06_shard*\xf5\x01\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13KIND_LEADER_CHANGED\x10\x01\x12\x16\n" +
@@ -310,7 +335,9 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\x11KIND_COPY_UNKNOWN\x10\x05\x12\x15\n" +
 	"\x11KIND_COPY_DELETED\x10\x06\x12\x17\n" +
 	"\x13KIND_AGENT_DETACHED\x10\a\x12\x17\n" +
-	"\x13KIND_AGENT_ATTACHED\x10\bB&Z$github.com/cairndb/cairn/api/eventpbb\x06proto3"
+	"\x13KIND_AGENT_ATTACHED\x10\b\x12\x0f\n" +
+	"\vKIND_CALLED\x10\x14\x12\x0f\n" +
+	"\vKIND_DENIED\x10\x15B&Z$github.com/cairndb/cairn/api/eventpbb\x06proto3"
 
 var (
 	file_api_eventpb_event_proto_rawDescOnce sync.Once

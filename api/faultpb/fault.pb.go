@@ -9,6 +9,7 @@
 package faultpb
 
 import (
+	_ "github.com/cairndb/cairn/api/accesspb"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -366,7 +367,7 @@ var File_api_faultpb_fault_proto protoreflect.FileDescriptor
 
 const file_api_faultpb_fault_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/faultpb/fault.proto\x12\x0ecairn.fault.v1\"i\n" +
+	"\x17api/faultpb/fault.proto\x12\x0ecairn.fault.v1\x1a\x1dapi/accesspb/permission.proto\"i\n" +
 	"\x10SetFaultsRequest\x12(\n" +
 	"\x04disk\x18\x01 \x01(\v2\x14.cairn.fault.v1.DiskR\x04disk\x12+\n" +
 	"\x05clock\x18\x02 \x01(\v2\x15.cairn.fault.v1.ClockR\x05clock\"W\n" +
@@ -394,10 +395,10 @@ const file_api_faultpb_fault_proto_rawDesc = "" +
 	"\n" +
 	"step_nanos\x18\x01 \x01(\x03R\tstepNanos\x12)\n" +
 	"\x10drift_millionths\x18\x02 \x01(\x03R\x0fdriftMillionths\x12\x16\n" +
-	"\x06frozen\x18\x03 \x01(\bR\x06frozen2\xb5\x01\n" +
-	"\x06Faults\x12P\n" +
-	"\tSetFaults\x12 .cairn.fault.v1.SetFaultsRequest\x1a!.cairn.fault.v1.SetFaultsResponse\x12Y\n" +
-	"\fCreateRanges\x12#.cairn.fault.v1.CreateRangesRequest\x1a$.cairn.fault.v1.CreateRangesResponseB&Z$github.com/cairndb/cairn/api/faultpbb\x06proto3"
+	"\x06frozen\x18\x03 \x01(\bR\x06frozen2\xc3\x01\n" +
+	"\x06Faults\x12W\n" +
+	"\tSetFaults\x12 .cairn.fault.v1.SetFaultsRequest\x1a!.cairn.fault.v1.SetFaultsResponse\"\x05\u0083\x1c\x01\a\x12`\n" +
+	"\fCreateRanges\x12#.cairn.fault.v1.CreateRangesRequest\x1a$.cairn.fault.v1.CreateRangesResponse\"\x05\u0083\x1c\x01\aB&Z$github.com/cairndb/cairn/api/faultpbb\x06proto3"
 
 var (
 	file_api_faultpb_fault_proto_rawDescOnce sync.Once

@@ -9,6 +9,7 @@
 package nodepb
 
 import (
+	_ "github.com/cairndb/cairn/api/accesspb"
 	archivepb "github.com/cairndb/cairn/api/archivepb"
 	metapb "github.com/cairndb/cairn/api/metapb"
 	rangepb "github.com/cairndb/cairn/api/rangepb"
@@ -650,7 +651,7 @@ var File_api_nodepb_node_proto protoreflect.FileDescriptor
 
 const file_api_nodepb_node_proto_rawDesc = "" +
 	"\n" +
-	"\x15api/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1bapi/archivepb/archive.proto\x1a\x15api/metapb/meta.proto\x1a\x17api/rangepb/range.proto\"s\n" +
+	"\x15api/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x1bapi/archivepb/archive.proto\x1a\x15api/metapb/meta.proto\x1a\x17api/rangepb/range.proto\"s\n" +
 	"\x15CreateReplicasRequest\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\bkeyspace\x12\x1f\n" +
 	"\vfirst_shard\x18\x02 \x01(\rR\n" +
@@ -692,27 +693,27 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
 	"\ahistory\x18\x03 \x01(\x04R\ahistory\x122\n" +
-	"\x05heard\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard2\\\n" +
+	"\x05heard\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard2c\n" +
 	"\n" +
-	"Membership\x12N\n" +
-	"\tHeartbeat\x12\x1f.cairn.meta.v1.HeartbeatRequest\x1a .cairn.meta.v1.HeartbeatResponse2\xfa\x03\n" +
-	"\x06Ranges\x12]\n" +
-	"\x0eCreateReplicas\x12$.cairn.node.v1.CreateReplicasRequest\x1a%.cairn.node.v1.CreateReplicasResponse\x12Z\n" +
-	"\rRemoveReplica\x12#.cairn.node.v1.RemoveReplicaRequest\x1a$.cairn.node.v1.RemoveReplicaResponse\x12`\n" +
-	"\x0fAwaitGeneration\x12%.cairn.node.v1.AwaitGenerationRequest\x1a&.cairn.node.v1.AwaitGenerationResponse\x12B\n" +
-	"\x05Align\x12\x1b.cairn.node.v1.AlignRequest\x1a\x1c.cairn.node.v1.AlignResponse\x12F\n" +
-	"\x06Assign\x12\x1c.cairn.node.v1.AssignRequest\x1a\x1e.cairn.range.v1.AssignResponse\x12G\n" +
-	"\x06Report\x12\x1d.cairn.range.v1.ReportRequest\x1a\x1e.cairn.range.v1.ReportResponse2\xa1\x01\n" +
-	"\tScheduler\x12J\n" +
-	"\aReserve\x12\x1e.cairn.range.v1.ReserveRequest\x1a\x1f.cairn.range.v1.ReserveResponse\x12H\n" +
-	"\aExplain\x12\x1d.cairn.node.v1.ExplainRequest\x1a\x1e.cairn.node.v1.ExplainResponse2`\n" +
-	"\x06Leases\x12V\n" +
-	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse2\xa6\x01\n" +
-	"\bReplicas\x12M\n" +
-	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\x12K\n" +
-	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse2L\n" +
-	"\x06Shards\x12B\n" +
-	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponseB%Z#github.com/cairndb/cairn/api/nodepbb\x06proto3"
+	"Membership\x12U\n" +
+	"\tHeartbeat\x12\x1f.cairn.meta.v1.HeartbeatRequest\x1a .cairn.meta.v1.HeartbeatResponse\"\x05\u0083\x1c\x01\b2\xa4\x04\n" +
+	"\x06Ranges\x12d\n" +
+	"\x0eCreateReplicas\x12$.cairn.node.v1.CreateReplicasRequest\x1a%.cairn.node.v1.CreateReplicasResponse\"\x05\u0083\x1c\x01\b\x12a\n" +
+	"\rRemoveReplica\x12#.cairn.node.v1.RemoveReplicaRequest\x1a$.cairn.node.v1.RemoveReplicaResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
+	"\x0fAwaitGeneration\x12%.cairn.node.v1.AwaitGenerationRequest\x1a&.cairn.node.v1.AwaitGenerationResponse\"\x05\u0083\x1c\x01\b\x12I\n" +
+	"\x05Align\x12\x1b.cairn.node.v1.AlignRequest\x1a\x1c.cairn.node.v1.AlignResponse\"\x05\u0083\x1c\x01\b\x12M\n" +
+	"\x06Assign\x12\x1c.cairn.node.v1.AssignRequest\x1a\x1e.cairn.range.v1.AssignResponse\"\x05\u0083\x1c\x01\b\x12N\n" +
+	"\x06Report\x12\x1d.cairn.range.v1.ReportRequest\x1a\x1e.cairn.range.v1.ReportResponse\"\x05\u0083\x1c\x01\b2\xaf\x01\n" +
+	"\tScheduler\x12Q\n" +
+	"\aReserve\x12\x1e.cairn.range.v1.ReserveRequest\x1a\x1f.cairn.range.v1.ReserveResponse\"\x05\u0083\x1c\x01\b\x12O\n" +
+	"\aExplain\x12\x1d.cairn.node.v1.ExplainRequest\x1a\x1e.cairn.node.v1.ExplainResponse\"\x05\u0083\x1c\x01\b2g\n" +
+	"\x06Leases\x12]\n" +
+	"\vQueryLeases\x12\".cairn.range.v1.QueryLeasesRequest\x1a#.cairn.range.v1.QueryLeasesResponse\"\x05\u0083\x1c\x01\b2\xb4\x01\n" +
+	"\bReplicas\x12T\n" +
+	"\bChecksum\x12\x1f.cairn.range.v1.ChecksumRequest\x1a .cairn.range.v1.ChecksumResponse\"\x05\u0083\x1c\x01\b\x12R\n" +
+	"\x06Export\x12\x1f.cairn.archive.v1.ExportRequest\x1a .cairn.archive.v1.ExportResponse\"\x05\u0083\x1c\x01\b2S\n" +
+	"\x06Shards\x12I\n" +
+	"\x05Fence\x12\x1b.cairn.node.v1.FenceRequest\x1a\x1c.cairn.node.v1.FenceResponse\"\x05\u0083\x1c\x01\bB%Z#github.com/cairndb/cairn/api/nodepbb\x06proto3"
 
 var (
 	file_api_nodepb_node_proto_rawDescOnce sync.Once

@@ -10,6 +10,7 @@
 package recoverypb
 
 import (
+	_ "github.com/cairndb/cairn/api/accesspb"
 	metapb "github.com/cairndb/cairn/api/metapb"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -524,7 +525,7 @@ var File_api_recoverypb_recovery_proto protoreflect.FileDescriptor
 
 const file_api_recoverypb_recovery_proto_rawDesc = "" +
 	"\n" +
-	"\x1dapi/recoverypb/recovery.proto\x12\x11cairn.recovery.v1\x1a\x15api/metapb/meta.proto\"\x0f\n" +
+	"\x1dapi/recoverypb/recovery.proto\x12\x11cairn.recovery.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x15api/metapb/meta.proto\"\x0f\n" +
 	"\rSurveyRequest\"?\n" +
 	"\x0eSurveyResponse\x12-\n" +
 	"\x04part\x18\x01 \x01(\v2\x19.cairn.recovery.v1.SurveyR\x04part\"\xbf\x02\n" +
@@ -567,10 +568,10 @@ const file_api_recoverypb_recovery_proto_rawDesc = "" +
 	"\x06source\x18\x03 \x01(\v2\x1a.cairn.recovery.v1.ReplicaR\x06source\x12\x1c\n" +
 	"\tsurvivors\x18\x04 \x01(\x04R\tsurvivors\x12\x10\n" +
 	"\x03cut\x18\x05 \x01(\fR\x03cut\x12\x1a\n" +
-	"\bkeyspace\x18\x06 \x01(\tR\bkeyspace2\xb2\x01\n" +
-	"\bRecovery\x12O\n" +
-	"\x06Survey\x12 .cairn.recovery.v1.SurveyRequest\x1a!.cairn.recovery.v1.SurveyResponse0\x01\x12U\n" +
-	"\bSnapshot\x12\".cairn.recovery.v1.SnapshotRequest\x1a#.cairn.recovery.v1.SnapshotResponse0\x01B)Z'github.com/cairndb/cairn/api/recoverypbb\x06proto3"
+	"\bkeyspace\x18\x06 \x01(\tR\bkeyspace2\xc0\x01\n" +
+	"\bRecovery\x12V\n" +
+	"\x06Survey\x12 .cairn.recovery.v1.SurveyRequest\x1a!.cairn.recovery.v1.SurveyResponse\"\x05\u0083\x1c\x01\a0\x01\x12\\\n" +
+	"\bSnapshot\x12\".cairn.recovery.v1.SnapshotRequest\x1a#.cairn.recovery.v1.SnapshotResponse\"\x05\u0083\x1c\x01\a0\x01B)Z'github.com/cairndb/cairn/api/recoverypbb\x06proto3"
 
 var (
 	file_api_recoverypb_recovery_proto_rawDescOnce sync.Once

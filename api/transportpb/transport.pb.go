@@ -9,6 +9,7 @@
 package transportpb
 
 import (
+	_ "github.com/cairndb/cairn/api/accesspb"
 	metapb "github.com/cairndb/cairn/api/metapb"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
@@ -287,7 +288,7 @@ var File_api_transportpb_transport_proto protoreflect.FileDescriptor
 
 const file_api_transportpb_transport_proto_rawDesc = "" +
 	"\n" +
-	"\x1fapi/transportpb/transport.proto\x12\x12cairn.transport.v1\x1a\x15api/metapb/meta.proto\"\xdd\x02\n" +
+	"\x1fapi/transportpb/transport.proto\x12\x12cairn.transport.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x15api/metapb/meta.proto\"\xdd\x02\n" +
 	"\x05Hello\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x12\x1b\n" +
@@ -308,10 +309,10 @@ const file_api_transportpb_transport_proto_rawDesc = "" +
 	"FramesDone\"Z\n" +
 	"\rStreamMessage\x12/\n" +
 	"\x05hello\x18\x01 \x01(\v2\x19.cairn.transport.v1.HelloR\x05hello\x12\x18\n" +
-	"\apayload\x18\x02 \x01(\fR\apayload2\xa6\x01\n" +
-	"\tTransport\x12E\n" +
-	"\x06Frames\x12\x19.cairn.transport.v1.Frame\x1a\x1e.cairn.transport.v1.FramesDone(\x01\x12R\n" +
-	"\x06Stream\x12!.cairn.transport.v1.StreamMessage\x1a!.cairn.transport.v1.StreamMessage(\x010\x01B*Z(github.com/cairndb/cairn/api/transportpbb\x06proto3"
+	"\apayload\x18\x02 \x01(\fR\apayload2\xb4\x01\n" +
+	"\tTransport\x12L\n" +
+	"\x06Frames\x12\x19.cairn.transport.v1.Frame\x1a\x1e.cairn.transport.v1.FramesDone\"\x05\u0083\x1c\x01\b(\x01\x12Y\n" +
+	"\x06Stream\x12!.cairn.transport.v1.StreamMessage\x1a!.cairn.transport.v1.StreamMessage\"\x05\u0083\x1c\x01\b(\x010\x01B*Z(github.com/cairndb/cairn/api/transportpbb\x06proto3"
 
 var (
 	file_api_transportpb_transport_proto_rawDescOnce sync.Once

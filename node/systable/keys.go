@@ -20,6 +20,9 @@ const (
 	alarmPrefix     = "alarm/"
 )
 
+// SecretPrefix starts the keys of records that hold secrets. It sorts after all other keys, and clients' reads of `sys` end before it.
+const SecretPrefix = "~"
+
 // OperationSpan returns the span of all operations. The values are metapb.Operation.
 func OperationSpan() (start, end []byte) { return span(operationPrefix) }
 
