@@ -4,6 +4,7 @@
 //		Store:  "data/cairn",
 //		Listen: "10.0.0.1:7400",
 //		Join:   []string{"10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"},
+//		Token:  os.Getenv("CAIRN_TOKEN"),
 //		Shards: []cairn.ShardGroup{{Name: "orders", Endpoint: "10.0.0.1:7500", Storage: db}},
 //	})
 //	if err != nil {
@@ -24,8 +25,11 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/grpc/credentials"
+
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/shards"
+	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -43,6 +47,16 @@ type Config struct {
 	// BootstrapExpect is the number of nodes that create the cluster. Default: the length of Join if it contains this node's advertised address. Otherwise the
 	// node only joins.
 	BootstrapExpect int
+	// Token lets the node join or create a secure cluster. The first nodes share one from cairn token create --bootstrap; later ones get theirs from cairn
+	// token create. A new node that other machines can reach is secure, and needs a token unless it is alone. See docs/security.md.
+	Token string
+	// Insecure accepts connections without TLS: anyone who can reach the node can do everything.
+	Insecure bool
+	// Hosts are further names and IP addresses at which clients reach a secure node.
+	Hosts []string
+	// CertFile and KeyFile replace the certificate that clients see, and ClientCAFile has further CAs of client certificates. All are in PEM, and are
+	// reloaded when they change.
+	CertFile, KeyFile, ClientCAFile string
 	// Locality is where the node is, outermost tier first: "region=eu,zone=a". Copies of a shard are spread over it.
 	Locality string
 	// Attributes are words that placement constraints can match, such as "ssd".
@@ -79,6 +93,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	c := node.Config{
 		StoreDir: cfg.Store, Name: cfg.Name, Listen: listen, Advertise: cfg.Advertise, Join: cfg.Join, BootstrapExpect: cfg.BootstrapExpect,
 		Locality: locality, Attributes: cfg.Attributes, ReplaceLost: cfg.ReplaceLost, UnsafeTesting: cfg.UnsafeTesting, Logger: cfg.Logger, Version: version(),
+		Security: trust.Options{Token: cfg.Token, Insecure: cfg.Insecure, Hosts: cfg.Hosts, CertFile: cfg.CertFile, KeyFile: cfg.KeyFile, ClientCAFile: cfg.ClientCAFile},
 	}
 	self := cmp.Or(cfg.Advertise, listen)
 	if len(c.Join) == 0 {
@@ -112,6 +127,9 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	_ = n.Stop(context.Background()) // the first error counts
 	return nil, err
 }
+
+// Credentials returns the value of client.Config.Credentials with which this process connects to the cluster as its node, with all rights.
+func (n *Node) Credentials() credentials.TransportCredentials { return n.n.Credentials() }
 
 // Fatal returns a channel that receives at most one error. After it the node serves nothing, none of its copies leads, and it should be stopped.
 func (n *Node) Fatal() <-chan error { return n.n.Fatal() }

@@ -29,11 +29,14 @@ import (
 
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
+	"google.golang.org/grpc"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/node"
+	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/trust"
 )
 
 const (
@@ -52,6 +55,8 @@ type Config struct {
 	// Change may modify the configuration of node i (from 0) before it is created, for example its locality or the maximum size of ranges. The
 	// cluster sets the store directory and the addresses.
 	Change func(i int, c *node.Config)
+	// Secure makes the nodes use TLS, and refuse plain connections. Client and EtcdConfig then have all rights; TLS returns the credentials of a user.
+	Secure bool
 	// Log is the minimum level of the nodes' logs. Default: slog.LevelInfo.
 	Log slog.Leveler
 }
@@ -123,6 +128,10 @@ func (c *Cluster) configure(cfg *Config) {
 	c.t.Helper()
 	dir := c.t.TempDir()
 	var addrs []string
+	var security trust.Options
+	if cfg.Secure {
+		security.Token = pki.NewToken().Text()
+	}
 	for i := range cfg.Nodes {
 		l, err := net.Listen("tcp", "127.0.0.1:0")
 		if err != nil {
@@ -137,6 +146,7 @@ func (c *Cluster) configure(cfg *Config) {
 			Version:     "0.0.0",
 			Logger:      slog.New(slog.NewTextHandler(m.log, &slog.HandlerOptions{Level: cfg.Log})),
 			StopTimeout: stepTimeout,
+			Security:    security,
 		}
 		if cfg.Change != nil {
 			cfg.Change(m.i, &m.cfg)
@@ -181,7 +191,7 @@ func (c *Cluster) Endpoints() (out []string) {
 func (c *Cluster) Client() *client.Client {
 	c.t.Helper()
 	c.once.Do(func() {
-		cl, err := client.New(client.Config{Endpoints: c.Endpoints()})
+		cl, err := client.New(client.Config{Endpoints: c.Endpoints(), Credentials: c.credentials()})
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -192,7 +202,8 @@ func (c *Cluster) Client() *client.Client {
 
 // EtcdConfig returns a configuration for an etcd client. The test must close the client.
 func (c *Cluster) EtcdConfig() clientv3.Config {
-	return clientv3.Config{Endpoints: c.Endpoints(), DialTimeout: 5 * time.Second, Logger: zap.NewNop()}
+	return clientv3.Config{Endpoints: c.Endpoints(), DialTimeout: 5 * time.Second, Logger: zap.NewNop(),
+		DialOptions: []grpc.DialOption{grpc.WithTransportCredentials(c.credentials())}}
 }
 
 // Kill stops node i (from 0) abruptly. For other nodes and clients, it looks like a killed process.

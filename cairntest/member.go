@@ -7,6 +7,8 @@ import (
 	"net"
 	"sync"
 
+	"google.golang.org/grpc/credentials"
+
 	"github.com/cairndb/cairn/node"
 )
 
@@ -19,6 +21,8 @@ type member struct {
 
 	listener net.Listener // until a node takes it over
 	node     *node.Node   // nil while stopped
+
+	credentials credentials.TransportCredentials // of its latest start
 }
 
 // start starts the node, without waiting until it is ready.
@@ -40,7 +44,7 @@ func (m *member) start() error {
 	if err := n.Start(context.Background()); err != nil {
 		return err
 	}
-	m.node = n
+	m.node, m.credentials = n, n.Credentials()
 	return nil
 }
 

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -23,7 +22,7 @@ func (c *Cluster) status(ctx context.Context) (*clusterpb.StatusResponse, error)
 	defer cancel()
 	failed := []error{errors.New("no running node returned the cluster status")}
 	for _, a := range c.running() {
-		conn, err := grpc.NewClient(a, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy())
+		conn, err := grpc.NewClient(a, grpc.WithTransportCredentials(c.credentials()), grpc.WithNoProxy())
 		if err != nil {
 			return nil, err
 		}

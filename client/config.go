@@ -24,7 +24,7 @@ type Config struct {
 	DialTimeout time.Duration
 	// RequestTimeout limits calls whose context has no deadline. Default: 7 s, as on the nodes.
 	RequestTimeout time.Duration
-	// Credentials secure the connections. Default: none, because nodes do not support TLS yet.
+	// Credentials secure the connections. LoadCredentials returns those of a user. Default: none, for an insecure cluster.
 	Credentials credentials.TransportCredentials
 	// DialOptions are added to the client's own options, for example interceptors. The client's own take precedence.
 	DialOptions []grpc.DialOption

@@ -19,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
@@ -38,6 +39,8 @@ type Config struct {
 	BootstrapExpect int
 	// ReplaceLost joins as a new node, and retires the node that had this address before, whose store is lost.
 	ReplaceLost bool
+	// Security decides whether the node uses TLS, and with which certificates.
+	Security trust.Options
 	// Locality is the node's location, outermost tier first.
 	Locality []*metapb.LocalityTier
 	// Attributes are matched by placement constraints: ssd, gpu.
@@ -85,6 +88,7 @@ func (c *Config) EnsureDefaults() {
 	if c.WatchProgressInterval > 0 {
 		c.WatchProgressInterval = max(c.WatchProgressInterval, WatchProgressLeast)
 	}
+	c.Security.EnsureDefaults()
 	c.OwnHistory = cmp.Or(c.OwnHistory, maintenance.OwnHistory)
 	c.StopTimeout = cmp.Or(c.StopTimeout, stopTimeout)
 	if c.Logger == nil {
@@ -113,6 +117,9 @@ func (c *Config) Validate() error {
 		}
 	}
 	errs = append(errs, membership.CheckSources(c.Join, c.BootstrapExpect)...)
+	if joined, ok := c.Security.Validate().(interface{ Unwrap() []error }); ok {
+		errs = append(errs, joined.Unwrap()...)
+	}
 	for name, a := range c.ListenKeyspace {
 		if _, _, err := net.SplitHostPort(a); err != nil || name == "" {
 			errs = append(errs, fmt.Errorf("--listen-keyspace %s=%s: want NAME=HOST:PORT", name, a))

@@ -8,6 +8,8 @@ const (
 	stopTimeout = 10 * time.Second
 	// WatchProgressLeast is the minimum configurable interval, as in etcd.
 	WatchProgressLeast = 100 * time.Millisecond
+	// socketPathBytes is the longest path of a Unix socket on all supported systems.
+	socketPathBytes = 103
 	// quotaMin is the minimum quota of a store. An empty store that was in use has up to four WAL files of 8 MiB and LogKeepBytes of a range: some 50
 	// MB that no deletion releases.
 	quotaMin = 64 << 20

@@ -28,11 +28,14 @@ func (n *Node) listen(ctx context.Context) (err error) {
 	return nil
 }
 
+// listeners returns the open listeners.
+func (n *Node) listeners() []net.Listener {
+	return slices.DeleteFunc(append([]net.Listener{n.listener, n.adminListener}, n.keyspaceListeners...), func(l net.Listener) bool { return l == nil })
+}
+
 func (n *Node) closeListeners() {
-	for _, l := range append([]net.Listener{n.listener}, n.keyspaceListeners...) {
-		if l != nil {
-			_ = l.Close() // nothing was served on it
-		}
+	for _, l := range n.listeners() {
+		_ = l.Close() // nothing was served on it
 	}
 }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/faultpb"
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/transportpb"
+	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/node/events"
@@ -30,6 +31,7 @@ import (
 	"github.com/cairndb/cairn/node/server"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/node/watch"
 	"github.com/cairndb/cairn/transport"
 )
@@ -39,23 +41,26 @@ import (
 type Node struct {
 	cfg               Config
 	listener          net.Listener
+	adminListener     net.Listener   // nil on an insecure node
 	keyspaceListeners []net.Listener // one per entry of Config.ListenKeyspace
 	keyspaceByPort    map[int]string // keyspaces of these listeners, by port
 
 	disk      *store.Disk
 	diskBytes uint64 // size of the store's file system at the start; 0 if unknown
 	registry  *membership.Registry
+	creds     *trust.Credentials
 	joiner    *membership.Joiner
 	server    *server.Server
 	http      *server.HTTPHandler
 	faults    *faults                // injects disk and clock faults in tests
 	member    atomic.Pointer[member] // nil until all parts are started
 
-	ready     chan struct{}
-	readyOnce sync.Once
-	stopping  atomic.Bool
-	fatal     chan error
-	fatalOnce sync.Once
+	serving     chan struct{} // closed when the node first serves
+	servingOnce sync.Once
+	ready       chan struct{}
+	stopping    atomic.Bool
+	fatal       chan error
+	fatalOnce   sync.Once
 
 	ctx     context.Context
 	cancel  context.CancelFunc
@@ -69,6 +74,7 @@ type member struct {
 	store       *store.Store
 	router      *router.Router
 	members     *membership.Members
+	authority   *trust.Authority
 	leases      *lease.Leases
 	watches     *watch.Watches
 	shards      *shards.Shards
@@ -84,7 +90,7 @@ func New(cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	n := &Node{cfg: cfg, faults: newFaults(&cfg), ready: make(chan struct{}), fatal: make(chan error, 1)}
+	n := &Node{cfg: cfg, faults: newFaults(&cfg), serving: make(chan struct{}), ready: make(chan struct{}), fatal: make(chan error, 1)}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	return n, nil
 }
@@ -101,7 +107,9 @@ func (n *Node) Start(ctx context.Context) error {
 		n.closeListeners()
 		return err
 	}
-	for _, l := range append([]net.Listener{n.listener}, n.keyspaceListeners...) {
+	n.running.Go(func() { n.creds.Run(n.ctx) })
+	n.running.Go(n.awaitReady)
+	for _, l := range n.listeners() {
 		n.running.Go(func() {
 			if err := n.server.Serve(l); err != nil && n.ctx.Err() == nil {
 				n.fail(fmt.Errorf("the server on %s ended: %w", l.Addr(), err))
@@ -139,21 +147,25 @@ func (n *Node) open() (err error) {
 	if n.registry, err = membership.OpenRegistry(eng, n.cfg.Logger); err != nil {
 		return fmt.Errorf("the store in %s: %w", n.cfg.StoreDir, err)
 	}
+	if err := n.openCredentials(); err != nil {
+		return err
+	}
 	n.joiner, err = membership.NewJoiner(membership.JoinConfig{
 		Store: n.disk, Self: n.record(), Lineage: n.disk.Lineage(), Addresses: n.cfg.Join, Expect: n.cfg.BootstrapExpect,
-		ReplaceLost: n.cfg.ReplaceLost, Found: n.onNodeFound, Logger: n.cfg.Logger,
+		ReplaceLost: n.cfg.ReplaceLost, Found: n.onNodeFound, Dial: n.dialMembers(), Logger: n.cfg.Logger,
 	})
 	if err != nil {
 		return err
 	}
 	n.server, err = server.NewServer(server.Config{
 		Bootstrap: bootstrap{n.joiner, n}, Logger: n.cfg.Logger, MaxRequestBytes: n.cfg.MaxRequestBytes, MaxTxnOps: n.cfg.MaxTxnOps, Bound: n.keyspaceByPort,
+		Acceptor: n.creds, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(),
 	})
 	if err != nil {
 		return err
 	}
 	n.server.Reserve(&transportpb.Transport_ServiceDesc, &nodepb.Membership_ServiceDesc, &nodepb.Ranges_ServiceDesc, &nodepb.Scheduler_ServiceDesc,
-		&nodepb.Leases_ServiceDesc, &nodepb.Replicas_ServiceDesc, &nodepb.Shards_ServiceDesc)
+		&nodepb.Leases_ServiceDesc, &nodepb.Replicas_ServiceDesc, &nodepb.Shards_ServiceDesc, &trustpb.Trust_ServiceDesc, &trustpb.Signer_ServiceDesc)
 	faultpb.RegisterFaultsServer(n.server, n.faults)
 	n.http, err = n.server.AlsoServeHTTP(n.live, server.MetricsHandler(n.reading, n.cfg.Logger))
 	return err
@@ -193,7 +205,7 @@ func (n *Node) newMember() (*member, error) {
 	var err error
 	m.transport, err = transport.NewGRPC(transport.GRPCConfig{
 		ClusterID: id.ClusterId, Node: self, Incarnation: n.disk.Incarnation(), Address: n.cfg.Advertise, Lineage: n.disk.Lineage(),
-		Witness: membership.NewWitness(n.disk, n.registry, outdated, log), Resolver: n.registry, Logger: log,
+		Witness: membership.NewWitness(n.disk, n.registry, outdated, log), Resolver: n.registry, Credentials: n.creds.ToMembers(), Logger: log,
 	})
 	if err != nil {
 		return nil, err
@@ -212,11 +224,12 @@ func (n *Node) newMember() (*member, error) {
 	}
 	m.members, err = membership.New(membership.Config{
 		Address: n.cfg.Advertise, Version: n.cfg.Version, StoreDir: n.cfg.StoreDir, UnixMicros: micros, OnServing: n.setServing, OnFinal: n.fail,
-		Database: m.shards, Logger: log,
+		Database: m.shards, Dial: n.dialMembers(), DialJoiner: membership.DialerWith(n.creds.ToJoiners()), Logger: log,
 	}, n.joiner, n.registry, n.disk, m.store, m.router, m.transport)
 	if err != nil {
 		return nil, err
 	}
+	m.authority = trust.NewAuthority(n.creds, m.router, max(n.cfg.BootstrapExpect-1, n.cfg.others()))
 	m.leases = lease.New(m.store, m.router, log)
 	m.watches, err = watch.New(watch.Config{
 		Ranges: m.router, Subscribe: m.store.Subscribe, Now: m.store.Now, Seed: n.disk.Start().Id, ProgressInterval: n.cfg.WatchProgressInterval, Logger: log,
@@ -246,7 +259,7 @@ func (n *Node) startMember(m *member) error {
 	})
 	m.store.Observe(store.Observers{
 		Replicas: []store.ReplicaObserver{m.router, m.members, m.leases, m.shards, m.ranges, m.placement, m.ops, n.http},
-		Applies:  []store.ApplyObserver{m.members, m.leases, m.shards, m.ranges, m.placement, m.ops},
+		Applies:  []store.ApplyObserver{m.members, m.authority, m.leases, m.shards, m.ranges, m.placement, m.ops},
 		Events:   m.watches, Gossip: m.members, Hibernated: m.router,
 	})
 	n.registry.OnChange(m.placement.OnNodesChanged)
@@ -257,6 +270,7 @@ func (n *Node) startMember(m *member) error {
 	nodepb.RegisterLeasesServer(m.transport, m.leases)
 	nodepb.RegisterReplicasServer(m.transport, m.maintenance)
 	nodepb.RegisterShardsServer(m.transport, m.shards)
+	trustpb.RegisterSignerServer(m.transport, m.authority)
 	n.faults.store.Store(m.store)
 	if err := m.store.Start(m.transport); err != nil {
 		return err
@@ -264,26 +278,39 @@ func (n *Node) startMember(m *member) error {
 	for _, view := range m.store.Views() {
 		m.router.Learn(view.Descriptor)
 	}
-	for _, part := range []interface{ Start() }{m.events, m.watches, m.leases, m.shards, m.ranges, m.members, m.maintenance, m.placement, m.ops} {
+	for _, part := range []interface{ Start() }{m.events, m.watches, m.leases, m.shards, m.ranges, m.members, m.authority, m.maintenance, m.placement, m.ops} {
 		part.Start()
 	}
 	m.transport.Serve(n.server.Late()) // not before: a store that is loading would deny its replicas
+	trustpb.RegisterTrustServer(n.server.Late(), m.authority)
 	n.server.Provide(server.Parts{
-		Router: m.router, Leases: m.leases, Watches: m.watches, Keyspaces: m.ranges.Keyspaces(), Members: m.members, Maintenance: m.maintenance,
+		Router: m.router, Leases: m.leases, Watches: m.watches, Keyspaces: m.ranges.Keyspaces(), Members: tokenMembers{m.members, m.authority}, Maintenance: m.maintenance,
 		Operations: m.ops, Store: nodeStore{m.store, m, n.disk}, Shards: m.shards, Events: m.events,
 	})
 	return nil
 }
 
-// setServing starts or stops serving clients. The first start closes n.ready. A node that is stopping does not start again.
+// setServing starts or stops serving clients. The first start closes n.serving. A node that is stopping does not start again.
 func (n *Node) setServing(ok bool) {
 	if ok && n.stopping.Load() {
 		return
 	}
 	n.server.SetServing(ok)
 	if ok {
-		n.readyOnce.Do(func() { close(n.ready) })
+		n.servingOnce.Do(func() { close(n.serving) })
 	}
+}
+
+// awaitReady closes n.ready when the node serves, and clients can verify it.
+func (n *Node) awaitReady() {
+	for _, event := range []<-chan struct{}{n.serving, n.creds.Certified()} {
+		select {
+		case <-event:
+		case <-n.ctx.Done():
+			return
+		}
+	}
+	close(n.ready)
 }
 
 // Ready returns a channel that is closed when the node has joined its cluster and serves its APIs.
@@ -317,7 +344,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		defer close(ended)
 		n.running.Wait()
 		if m := n.member.Load(); m != nil { // the parts may have been started just now
-			for _, part := range []interface{ Stop() }{m.placement, m.ranges, m.maintenance, m.members, m.ops, m.watches, m.leases, m.shards, m.store, m.router, m.events} {
+			for _, part := range []interface{ Stop() }{m.placement, m.ranges, m.maintenance, m.authority, m.members, m.ops, m.watches, m.leases, m.shards, m.store, m.router, m.events} {
 				part.Stop()
 			}
 			m.transport.Close()

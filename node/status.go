@@ -59,7 +59,9 @@ func (n *Node) record() *metapb.NodeRecord {
 	for _, g := range n.cfg.Shards {
 		agents = append(agents, &metapb.StorageAgent{Group: g.Name, Endpoint: g.Endpoint})
 	}
+	key, sealKey := n.creds.PublicKeys()
 	return &metapb.NodeRecord{
+		PublicKey: key, SealKey: sealKey,
 		Agents: agents, NodeId: id.NodeId, StoreUuid: id.StoreUuid, Start: n.disk.Start(), Address: n.cfg.Advertise, Locality: n.cfg.Locality,
 		Name: cmp.Or(n.cfg.Name, membership.DefaultName(host, n.cfg.Advertise)), NameChosen: n.cfg.Name != "",
 		Version: n.cfg.Version, Incarnation: uint64(n.disk.Incarnation()), Attributes: n.cfg.Attributes,
@@ -153,7 +155,7 @@ func (n *Node) reading() *server.Reading {
 		return r
 	}
 	select {
-	case <-n.ready:
+	case <-n.serving:
 		r.Serving = !n.stopping.Load() && m.members.MayServe() == nil
 	default:
 	}

@@ -4,6 +4,9 @@ import (
 	"errors"
 	"log/slog"
 
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -23,11 +26,16 @@ type GRPCConfig struct {
 	Lineage     *metapb.Lineage // of this node's store
 	Witness     Witness         // if nil, stale copies are not detected
 	Resolver    Resolver
+	// Credentials secure the connections to other nodes. Default: none.
+	Credentials credentials.TransportCredentials
 	Logger      *slog.Logger
 }
 
 // EnsureDefaults sets the default values of empty fields.
 func (c *GRPCConfig) EnsureDefaults() {
+	if c.Credentials == nil {
+		c.Credentials = insecure.NewCredentials()
+	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}

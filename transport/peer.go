@@ -12,7 +12,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
@@ -141,7 +140,7 @@ func (p *peer) connectAndSend(q *queue) error {
 	if !ok {
 		return errNoAddress
 	}
-	conn, err := dial(address)
+	conn, err := p.t.dial(address)
 	if err != nil {
 		return err
 	}
@@ -189,9 +188,9 @@ func (p *peer) connectAndSend(q *queue) error {
 }
 
 // dial returns a connection that connects with its first stream. gRPC's reconnect backoff is short, because the breaker adds its own.
-func dial(address string) (*grpc.ClientConn, error) {
+func (t *GRPC) dial(address string) (*grpc.ClientConn, error) {
 	return grpc.NewClient("passthrough:///"+address,
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithTransportCredentials(t.cfg.Credentials),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: base.ReconnectMin, Multiplier: 2, MaxDelay: base.ReconnectMax},
 			MinConnectTimeout: base.ConnectTimeout,
@@ -255,7 +254,7 @@ func (p *peer) connection(kind StreamKind) (*grpc.ClientConn, error) {
 	if c.ClientConn != nil && c.address == address {
 		return c.ClientConn, nil
 	}
-	conn, err := dial(address)
+	conn, err := p.t.dial(address)
 	if err != nil {
 		return nil, err
 	}

@@ -184,6 +184,59 @@ func (CheckPart) EnumDescriptor() ([]byte, []int) {
 	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{2}
 }
 
+// Security is the kind of connections that a node accepts.
+type Security int32
+
+const (
+	Security_SECURITY_UNSPECIFIED Security = 0 // the node did not respond, or has a version without TLS
+	Security_SECURITY_TLS         Security = 1 // only TLS
+	Security_SECURITY_LOOPBACK    Security = 2 // plain connections, from its own machine only
+	Security_SECURITY_INSECURE    Security = 3 // plain connections, from anyone who can reach it
+)
+
+// Enum value maps for Security.
+var (
+	Security_name = map[int32]string{
+		0: "SECURITY_UNSPECIFIED",
+		1: "SECURITY_TLS",
+		2: "SECURITY_LOOPBACK",
+		3: "SECURITY_INSECURE",
+	}
+	Security_value = map[string]int32{
+		"SECURITY_UNSPECIFIED": 0,
+		"SECURITY_TLS":         1,
+		"SECURITY_LOOPBACK":    2,
+		"SECURITY_INSECURE":    3,
+	}
+)
+
+func (x Security) Enum() *Security {
+	p := new(Security)
+	*p = x
+	return p
+}
+
+func (x Security) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Security) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_clusterpb_cluster_proto_enumTypes[3].Descriptor()
+}
+
+func (Security) Type() protoreflect.EnumType {
+	return &file_api_clusterpb_cluster_proto_enumTypes[3]
+}
+
+func (x Security) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Security.Descriptor instead.
+func (Security) EnumDescriptor() ([]byte, []int) {
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{3}
+}
+
 type FailureKind int32
 
 const (
@@ -229,11 +282,11 @@ func (x FailureKind) String() string {
 }
 
 func (FailureKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_clusterpb_cluster_proto_enumTypes[3].Descriptor()
+	return file_api_clusterpb_cluster_proto_enumTypes[4].Descriptor()
 }
 
 func (FailureKind) Type() protoreflect.EnumType {
-	return &file_api_clusterpb_cluster_proto_enumTypes[3]
+	return &file_api_clusterpb_cluster_proto_enumTypes[4]
 }
 
 func (x FailureKind) Number() protoreflect.EnumNumber {
@@ -242,7 +295,7 @@ func (x FailureKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FailureKind.Descriptor instead.
 func (FailureKind) EnumDescriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{3}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{4}
 }
 
 type ListNodesRequest struct {
@@ -3498,6 +3551,7 @@ type NodeEntry struct {
 	Node          *metapb.NodeRecord     `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	Reachable     bool                   `protobuf:"varint,2,opt,name=reachable,proto3" json:"reachable,omitempty"`
 	Error         string                 `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"` // set if the node is not reachable
+	Security      Security               `protobuf:"varint,20,opt,name=security,proto3,enum=cairn.cluster.v1.Security" json:"security,omitempty"`
 	Supports      []*SupportEntry        `protobuf:"bytes,4,rep,name=supports,proto3" json:"supports,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3552,6 +3606,13 @@ func (x *NodeEntry) GetError() string {
 		return x.Error
 	}
 	return ""
+}
+
+func (x *NodeEntry) GetSecurity() Security {
+	if x != nil {
+		return x.Security
+	}
+	return Security_SECURITY_UNSPECIFIED
 }
 
 func (x *NodeEntry) GetSupports() []*SupportEntry {
@@ -3967,6 +4028,7 @@ type NodeStatusResponse struct {
 	Supports      []*SupportEntry        `protobuf:"bytes,4,rep,name=supports,proto3" json:"supports,omitempty"`
 	Agents        []*AgentStatus         `protobuf:"bytes,5,rep,name=agents,proto3" json:"agents,omitempty"`
 	Shards        []*ShardStatus         `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`
+	Security      Security               `protobuf:"varint,20,opt,name=security,proto3,enum=cairn.cluster.v1.Security" json:"security,omitempty"`
 	Copying       []*ShardCopying        `protobuf:"bytes,7,rep,name=copying,proto3" json:"copying,omitempty"`
 	Events        *ListEventsResponse    `protobuf:"bytes,8,opt,name=events,proto3" json:"events,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -4043,6 +4105,13 @@ func (x *NodeStatusResponse) GetShards() []*ShardStatus {
 		return x.Shards
 	}
 	return nil
+}
+
+func (x *NodeStatusResponse) GetSecurity() Security {
+	if x != nil {
+		return x.Security
+	}
+	return Security_SECURITY_UNSPECIFIED
 }
 
 func (x *NodeStatusResponse) GetCopying() []*ShardCopying {
@@ -4891,11 +4960,12 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x121\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x1b.cairn.cluster.v1.NodeEntryR\x05nodes\x124\n" +
 	"\x06ranges\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.RangeEntryR\x06ranges\x12E\n" +
-	"\fshard_groups\x18\x04 \x03(\v2\".cairn.cluster.v1.ShardGroupStatusR\vshardGroups\"\xaa\x01\n" +
+	"\fshard_groups\x18\x04 \x03(\v2\".cairn.cluster.v1.ShardGroupStatusR\vshardGroups\"\xe2\x01\n" +
 	"\tNodeEntry\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\x14\n" +
-	"\x05error\x18\x03 \x01(\tR\x05error\x12:\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\x126\n" +
+	"\bsecurity\x18\x14 \x01(\x0e2\x1a.cairn.cluster.v1.SecurityR\bsecurity\x12:\n" +
 	"\bsupports\x18\x04 \x03(\v2\x1e.cairn.cluster.v1.SupportEntryR\bsupports\"\xad\x01\n" +
 	"\fSupportEntry\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x1f\n" +
@@ -4937,14 +5007,15 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06ranges\x18\x01 \x01(\bR\x06ranges\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12;\n" +
 	"\x06shards\x18\x03 \x01(\v2#.cairn.cluster.v1.ListShardsRequestR\x06shards\x12;\n" +
-	"\x06events\x18\x04 \x01(\v2#.cairn.cluster.v1.ListEventsRequestR\x06events\"\xd8\x03\n" +
+	"\x06events\x18\x04 \x01(\v2#.cairn.cluster.v1.ListEventsRequestR\x06events\"\x90\x04\n" +
 	"\x12NodeStatusResponse\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12;\n" +
 	"\breplicas\x18\x02 \x03(\v2\x1f.cairn.cluster.v1.ReplicaStatusR\breplicas\x124\n" +
 	"\x05store\x18\x03 \x01(\v2\x1e.cairn.cluster.v1.StoreMetricsR\x05store\x12:\n" +
 	"\bsupports\x18\x04 \x03(\v2\x1e.cairn.cluster.v1.SupportEntryR\bsupports\x125\n" +
 	"\x06agents\x18\x05 \x03(\v2\x1d.cairn.cluster.v1.AgentStatusR\x06agents\x125\n" +
-	"\x06shards\x18\x06 \x03(\v2\x1d.cairn.cluster.v1.ShardStatusR\x06shards\x128\n" +
+	"\x06shards\x18\x06 \x03(\v2\x1d.cairn.cluster.v1.ShardStatusR\x06shards\x126\n" +
+	"\bsecurity\x18\x14 \x01(\x0e2\x1a.cairn.cluster.v1.SecurityR\bsecurity\x128\n" +
 	"\acopying\x18\a \x03(\v2\x1e.cairn.cluster.v1.ShardCopyingR\acopying\x12<\n" +
 	"\x06events\x18\b \x01(\v2$.cairn.cluster.v1.ListEventsResponseR\x06events\"\x8d\x05\n" +
 	"\fStoreMetrics\x12\x14\n" +
@@ -5033,7 +5104,12 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x16CHECK_PART_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11CHECK_PART_TILING\x10\x01\x12\x14\n" +
 	"\x10CHECK_PART_INDEX\x10\x02\x12\x17\n" +
-	"\x13CHECK_PART_REPLICAS\x10\x03*\xd7\x01\n" +
+	"\x13CHECK_PART_REPLICAS\x10\x03*d\n" +
+	"\bSecurity\x12\x18\n" +
+	"\x14SECURITY_UNSPECIFIED\x10\x00\x12\x10\n" +
+	"\fSECURITY_TLS\x10\x01\x12\x15\n" +
+	"\x11SECURITY_LOOPBACK\x10\x02\x12\x15\n" +
+	"\x11SECURITY_INSECURE\x10\x03*\xd7\x01\n" +
 	"\vFailureKind\x12\x1c\n" +
 	"\x18FAILURE_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16FAILURE_KIND_AMBIGUOUS\x10\x01\x12\x19\n" +
@@ -5092,231 +5168,234 @@ func file_api_clusterpb_cluster_proto_rawDescGZIP() []byte {
 	return file_api_clusterpb_cluster_proto_rawDescData
 }
 
-var file_api_clusterpb_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_api_clusterpb_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
 var file_api_clusterpb_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
 var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(NodeChange)(0),                 // 0: cairn.cluster.v1.NodeChange
 	(OperationChange)(0),            // 1: cairn.cluster.v1.OperationChange
 	(CheckPart)(0),                  // 2: cairn.cluster.v1.CheckPart
-	(FailureKind)(0),                // 3: cairn.cluster.v1.FailureKind
-	(*ListNodesRequest)(nil),        // 4: cairn.cluster.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),       // 5: cairn.cluster.v1.ListNodesResponse
-	(*NodeInfo)(nil),                // 6: cairn.cluster.v1.NodeInfo
-	(*ChangeNodeRequest)(nil),       // 7: cairn.cluster.v1.ChangeNodeRequest
-	(*ChangeNodeResponse)(nil),      // 8: cairn.cluster.v1.ChangeNodeResponse
-	(*StartOperationRequest)(nil),   // 9: cairn.cluster.v1.StartOperationRequest
-	(*StartOperationResponse)(nil),  // 10: cairn.cluster.v1.StartOperationResponse
-	(*ListOperationsRequest)(nil),   // 11: cairn.cluster.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),  // 12: cairn.cluster.v1.ListOperationsResponse
-	(*ChangeOperationRequest)(nil),  // 13: cairn.cluster.v1.ChangeOperationRequest
-	(*ChangeOperationResponse)(nil), // 14: cairn.cluster.v1.ChangeOperationResponse
-	(*WatchOperationRequest)(nil),   // 15: cairn.cluster.v1.WatchOperationRequest
-	(*WatchOperationResponse)(nil),  // 16: cairn.cluster.v1.WatchOperationResponse
-	(*GetPolicyRequest)(nil),        // 17: cairn.cluster.v1.GetPolicyRequest
-	(*GetPolicyResponse)(nil),       // 18: cairn.cluster.v1.GetPolicyResponse
-	(*SetPolicyRequest)(nil),        // 19: cairn.cluster.v1.SetPolicyRequest
-	(*SetPolicyResponse)(nil),       // 20: cairn.cluster.v1.SetPolicyResponse
-	(*SafeToStopRequest)(nil),       // 21: cairn.cluster.v1.SafeToStopRequest
-	(*SafeToStopResponse)(nil),      // 22: cairn.cluster.v1.SafeToStopResponse
-	(*StopFinding)(nil),             // 23: cairn.cluster.v1.StopFinding
-	(*ExplainRangeRequest)(nil),     // 24: cairn.cluster.v1.ExplainRangeRequest
-	(*ExplainRangeResponse)(nil),    // 25: cairn.cluster.v1.ExplainRangeResponse
-	(*TransferRangeRequest)(nil),    // 26: cairn.cluster.v1.TransferRangeRequest
-	(*TransferRangeResponse)(nil),   // 27: cairn.cluster.v1.TransferRangeResponse
-	(*CheckRequest)(nil),            // 28: cairn.cluster.v1.CheckRequest
-	(*CheckResponse)(nil),           // 29: cairn.cluster.v1.CheckResponse
-	(*CheckProgress)(nil),           // 30: cairn.cluster.v1.CheckProgress
-	(*CheckFinding)(nil),            // 31: cairn.cluster.v1.CheckFinding
-	(*CheckUnseen)(nil),             // 32: cairn.cluster.v1.CheckUnseen
-	(*CheckSummary)(nil),            // 33: cairn.cluster.v1.CheckSummary
-	(*CreateKeyspaceRequest)(nil),   // 34: cairn.cluster.v1.CreateKeyspaceRequest
-	(*ChangeShardRequest)(nil),      // 35: cairn.cluster.v1.ChangeShardRequest
-	(*ChangeShardResponse)(nil),     // 36: cairn.cluster.v1.ChangeShardResponse
-	(*CreateKeyspaceResponse)(nil),  // 37: cairn.cluster.v1.CreateKeyspaceResponse
-	(*DropKeyspaceRequest)(nil),     // 38: cairn.cluster.v1.DropKeyspaceRequest
-	(*DropKeyspaceResponse)(nil),    // 39: cairn.cluster.v1.DropKeyspaceResponse
-	(*ListKeyspacesRequest)(nil),    // 40: cairn.cluster.v1.ListKeyspacesRequest
-	(*ListKeyspacesResponse)(nil),   // 41: cairn.cluster.v1.ListKeyspacesResponse
-	(*ListRangesRequest)(nil),       // 42: cairn.cluster.v1.ListRangesRequest
-	(*ListRangesResponse)(nil),      // 43: cairn.cluster.v1.ListRangesResponse
-	(*IndexedRange)(nil),            // 44: cairn.cluster.v1.IndexedRange
-	(*SplitRangeRequest)(nil),       // 45: cairn.cluster.v1.SplitRangeRequest
-	(*MergeRangeRequest)(nil),       // 46: cairn.cluster.v1.MergeRangeRequest
-	(*MergeRangeResponse)(nil),      // 47: cairn.cluster.v1.MergeRangeResponse
-	(*SplitRangeResponse)(nil),      // 48: cairn.cluster.v1.SplitRangeResponse
-	(*IdentityRequest)(nil),         // 49: cairn.cluster.v1.IdentityRequest
-	(*IdentityResponse)(nil),        // 50: cairn.cluster.v1.IdentityResponse
-	(*InitRequest)(nil),             // 51: cairn.cluster.v1.InitRequest
-	(*InitResponse)(nil),            // 52: cairn.cluster.v1.InitResponse
-	(*JoinRequest)(nil),             // 53: cairn.cluster.v1.JoinRequest
-	(*JoinResponse)(nil),            // 54: cairn.cluster.v1.JoinResponse
-	(*ConsentRequest)(nil),          // 55: cairn.cluster.v1.ConsentRequest
-	(*ConsentResponse)(nil),         // 56: cairn.cluster.v1.ConsentResponse
-	(*AnnounceRequest)(nil),         // 57: cairn.cluster.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),        // 58: cairn.cluster.v1.AnnounceResponse
-	(*StatusRequest)(nil),           // 59: cairn.cluster.v1.StatusRequest
-	(*StatusResponse)(nil),          // 60: cairn.cluster.v1.StatusResponse
-	(*NodeEntry)(nil),               // 61: cairn.cluster.v1.NodeEntry
-	(*SupportEntry)(nil),            // 62: cairn.cluster.v1.SupportEntry
-	(*RangeEntry)(nil),              // 63: cairn.cluster.v1.RangeEntry
-	(*Lease)(nil),                   // 64: cairn.cluster.v1.Lease
-	(*ReplicaEntry)(nil),            // 65: cairn.cluster.v1.ReplicaEntry
-	(*NodeStatusRequest)(nil),       // 66: cairn.cluster.v1.NodeStatusRequest
-	(*NodeStatusResponse)(nil),      // 67: cairn.cluster.v1.NodeStatusResponse
-	(*StoreMetrics)(nil),            // 68: cairn.cluster.v1.StoreMetrics
-	(*ReplicaStatus)(nil),           // 69: cairn.cluster.v1.ReplicaStatus
-	(*Progress)(nil),                // 70: cairn.cluster.v1.Progress
-	(*Route)(nil),                   // 71: cairn.cluster.v1.Route
-	(*NodeAddress)(nil),             // 72: cairn.cluster.v1.NodeAddress
-	(*Failure)(nil),                 // 73: cairn.cluster.v1.Failure
-	(*metapb.NodeRecord)(nil),       // 74: cairn.meta.v1.NodeRecord
-	(*metapb.NodeHealth)(nil),       // 75: cairn.meta.v1.NodeHealth
-	(*metapb.Operation)(nil),        // 76: cairn.meta.v1.Operation
-	(*metapb.PolicyRecord)(nil),     // 77: cairn.meta.v1.PolicyRecord
-	(*metapb.Explanation)(nil),      // 78: cairn.meta.v1.Explanation
-	(*metapb.ShardGroup)(nil),       // 79: cairn.meta.v1.ShardGroup
-	(*metapb.PlacementPolicy)(nil),  // 80: cairn.meta.v1.PlacementPolicy
-	(*metapb.RangeDescriptor)(nil),  // 81: cairn.meta.v1.RangeDescriptor
-	(*metapb.KeyspaceRecord)(nil),   // 82: cairn.meta.v1.KeyspaceRecord
-	(*metapb.Lineage)(nil),          // 83: cairn.meta.v1.Lineage
-	(*ShardGroupStatus)(nil),        // 84: cairn.cluster.v1.ShardGroupStatus
-	(metapb.ReplicaRole)(0),         // 85: cairn.meta.v1.ReplicaRole
-	(*ListShardsRequest)(nil),       // 86: cairn.cluster.v1.ListShardsRequest
-	(*ListEventsRequest)(nil),       // 87: cairn.cluster.v1.ListEventsRequest
-	(*AgentStatus)(nil),             // 88: cairn.cluster.v1.AgentStatus
-	(*ShardStatus)(nil),             // 89: cairn.cluster.v1.ShardStatus
-	(*ShardCopying)(nil),            // 90: cairn.cluster.v1.ShardCopying
-	(*ListEventsResponse)(nil),      // 91: cairn.cluster.v1.ListEventsResponse
-	(*ListShardsResponse)(nil),      // 92: cairn.cluster.v1.ListShardsResponse
+	(Security)(0),                   // 3: cairn.cluster.v1.Security
+	(FailureKind)(0),                // 4: cairn.cluster.v1.FailureKind
+	(*ListNodesRequest)(nil),        // 5: cairn.cluster.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),       // 6: cairn.cluster.v1.ListNodesResponse
+	(*NodeInfo)(nil),                // 7: cairn.cluster.v1.NodeInfo
+	(*ChangeNodeRequest)(nil),       // 8: cairn.cluster.v1.ChangeNodeRequest
+	(*ChangeNodeResponse)(nil),      // 9: cairn.cluster.v1.ChangeNodeResponse
+	(*StartOperationRequest)(nil),   // 10: cairn.cluster.v1.StartOperationRequest
+	(*StartOperationResponse)(nil),  // 11: cairn.cluster.v1.StartOperationResponse
+	(*ListOperationsRequest)(nil),   // 12: cairn.cluster.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),  // 13: cairn.cluster.v1.ListOperationsResponse
+	(*ChangeOperationRequest)(nil),  // 14: cairn.cluster.v1.ChangeOperationRequest
+	(*ChangeOperationResponse)(nil), // 15: cairn.cluster.v1.ChangeOperationResponse
+	(*WatchOperationRequest)(nil),   // 16: cairn.cluster.v1.WatchOperationRequest
+	(*WatchOperationResponse)(nil),  // 17: cairn.cluster.v1.WatchOperationResponse
+	(*GetPolicyRequest)(nil),        // 18: cairn.cluster.v1.GetPolicyRequest
+	(*GetPolicyResponse)(nil),       // 19: cairn.cluster.v1.GetPolicyResponse
+	(*SetPolicyRequest)(nil),        // 20: cairn.cluster.v1.SetPolicyRequest
+	(*SetPolicyResponse)(nil),       // 21: cairn.cluster.v1.SetPolicyResponse
+	(*SafeToStopRequest)(nil),       // 22: cairn.cluster.v1.SafeToStopRequest
+	(*SafeToStopResponse)(nil),      // 23: cairn.cluster.v1.SafeToStopResponse
+	(*StopFinding)(nil),             // 24: cairn.cluster.v1.StopFinding
+	(*ExplainRangeRequest)(nil),     // 25: cairn.cluster.v1.ExplainRangeRequest
+	(*ExplainRangeResponse)(nil),    // 26: cairn.cluster.v1.ExplainRangeResponse
+	(*TransferRangeRequest)(nil),    // 27: cairn.cluster.v1.TransferRangeRequest
+	(*TransferRangeResponse)(nil),   // 28: cairn.cluster.v1.TransferRangeResponse
+	(*CheckRequest)(nil),            // 29: cairn.cluster.v1.CheckRequest
+	(*CheckResponse)(nil),           // 30: cairn.cluster.v1.CheckResponse
+	(*CheckProgress)(nil),           // 31: cairn.cluster.v1.CheckProgress
+	(*CheckFinding)(nil),            // 32: cairn.cluster.v1.CheckFinding
+	(*CheckUnseen)(nil),             // 33: cairn.cluster.v1.CheckUnseen
+	(*CheckSummary)(nil),            // 34: cairn.cluster.v1.CheckSummary
+	(*CreateKeyspaceRequest)(nil),   // 35: cairn.cluster.v1.CreateKeyspaceRequest
+	(*ChangeShardRequest)(nil),      // 36: cairn.cluster.v1.ChangeShardRequest
+	(*ChangeShardResponse)(nil),     // 37: cairn.cluster.v1.ChangeShardResponse
+	(*CreateKeyspaceResponse)(nil),  // 38: cairn.cluster.v1.CreateKeyspaceResponse
+	(*DropKeyspaceRequest)(nil),     // 39: cairn.cluster.v1.DropKeyspaceRequest
+	(*DropKeyspaceResponse)(nil),    // 40: cairn.cluster.v1.DropKeyspaceResponse
+	(*ListKeyspacesRequest)(nil),    // 41: cairn.cluster.v1.ListKeyspacesRequest
+	(*ListKeyspacesResponse)(nil),   // 42: cairn.cluster.v1.ListKeyspacesResponse
+	(*ListRangesRequest)(nil),       // 43: cairn.cluster.v1.ListRangesRequest
+	(*ListRangesResponse)(nil),      // 44: cairn.cluster.v1.ListRangesResponse
+	(*IndexedRange)(nil),            // 45: cairn.cluster.v1.IndexedRange
+	(*SplitRangeRequest)(nil),       // 46: cairn.cluster.v1.SplitRangeRequest
+	(*MergeRangeRequest)(nil),       // 47: cairn.cluster.v1.MergeRangeRequest
+	(*MergeRangeResponse)(nil),      // 48: cairn.cluster.v1.MergeRangeResponse
+	(*SplitRangeResponse)(nil),      // 49: cairn.cluster.v1.SplitRangeResponse
+	(*IdentityRequest)(nil),         // 50: cairn.cluster.v1.IdentityRequest
+	(*IdentityResponse)(nil),        // 51: cairn.cluster.v1.IdentityResponse
+	(*InitRequest)(nil),             // 52: cairn.cluster.v1.InitRequest
+	(*InitResponse)(nil),            // 53: cairn.cluster.v1.InitResponse
+	(*JoinRequest)(nil),             // 54: cairn.cluster.v1.JoinRequest
+	(*JoinResponse)(nil),            // 55: cairn.cluster.v1.JoinResponse
+	(*ConsentRequest)(nil),          // 56: cairn.cluster.v1.ConsentRequest
+	(*ConsentResponse)(nil),         // 57: cairn.cluster.v1.ConsentResponse
+	(*AnnounceRequest)(nil),         // 58: cairn.cluster.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),        // 59: cairn.cluster.v1.AnnounceResponse
+	(*StatusRequest)(nil),           // 60: cairn.cluster.v1.StatusRequest
+	(*StatusResponse)(nil),          // 61: cairn.cluster.v1.StatusResponse
+	(*NodeEntry)(nil),               // 62: cairn.cluster.v1.NodeEntry
+	(*SupportEntry)(nil),            // 63: cairn.cluster.v1.SupportEntry
+	(*RangeEntry)(nil),              // 64: cairn.cluster.v1.RangeEntry
+	(*Lease)(nil),                   // 65: cairn.cluster.v1.Lease
+	(*ReplicaEntry)(nil),            // 66: cairn.cluster.v1.ReplicaEntry
+	(*NodeStatusRequest)(nil),       // 67: cairn.cluster.v1.NodeStatusRequest
+	(*NodeStatusResponse)(nil),      // 68: cairn.cluster.v1.NodeStatusResponse
+	(*StoreMetrics)(nil),            // 69: cairn.cluster.v1.StoreMetrics
+	(*ReplicaStatus)(nil),           // 70: cairn.cluster.v1.ReplicaStatus
+	(*Progress)(nil),                // 71: cairn.cluster.v1.Progress
+	(*Route)(nil),                   // 72: cairn.cluster.v1.Route
+	(*NodeAddress)(nil),             // 73: cairn.cluster.v1.NodeAddress
+	(*Failure)(nil),                 // 74: cairn.cluster.v1.Failure
+	(*metapb.NodeRecord)(nil),       // 75: cairn.meta.v1.NodeRecord
+	(*metapb.NodeHealth)(nil),       // 76: cairn.meta.v1.NodeHealth
+	(*metapb.Operation)(nil),        // 77: cairn.meta.v1.Operation
+	(*metapb.PolicyRecord)(nil),     // 78: cairn.meta.v1.PolicyRecord
+	(*metapb.Explanation)(nil),      // 79: cairn.meta.v1.Explanation
+	(*metapb.ShardGroup)(nil),       // 80: cairn.meta.v1.ShardGroup
+	(*metapb.PlacementPolicy)(nil),  // 81: cairn.meta.v1.PlacementPolicy
+	(*metapb.RangeDescriptor)(nil),  // 82: cairn.meta.v1.RangeDescriptor
+	(*metapb.KeyspaceRecord)(nil),   // 83: cairn.meta.v1.KeyspaceRecord
+	(*metapb.Lineage)(nil),          // 84: cairn.meta.v1.Lineage
+	(*ShardGroupStatus)(nil),        // 85: cairn.cluster.v1.ShardGroupStatus
+	(metapb.ReplicaRole)(0),         // 86: cairn.meta.v1.ReplicaRole
+	(*ListShardsRequest)(nil),       // 87: cairn.cluster.v1.ListShardsRequest
+	(*ListEventsRequest)(nil),       // 88: cairn.cluster.v1.ListEventsRequest
+	(*AgentStatus)(nil),             // 89: cairn.cluster.v1.AgentStatus
+	(*ShardStatus)(nil),             // 90: cairn.cluster.v1.ShardStatus
+	(*ShardCopying)(nil),            // 91: cairn.cluster.v1.ShardCopying
+	(*ListEventsResponse)(nil),      // 92: cairn.cluster.v1.ListEventsResponse
+	(*ListShardsResponse)(nil),      // 93: cairn.cluster.v1.ListShardsResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
-	6,  // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
-	74, // 1: cairn.cluster.v1.NodeInfo.record:type_name -> cairn.meta.v1.NodeRecord
-	75, // 2: cairn.cluster.v1.NodeInfo.health:type_name -> cairn.meta.v1.NodeHealth
+	7,  // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
+	75, // 1: cairn.cluster.v1.NodeInfo.record:type_name -> cairn.meta.v1.NodeRecord
+	76, // 2: cairn.cluster.v1.NodeInfo.health:type_name -> cairn.meta.v1.NodeHealth
 	0,  // 3: cairn.cluster.v1.ChangeNodeRequest.change:type_name -> cairn.cluster.v1.NodeChange
-	74, // 4: cairn.cluster.v1.ChangeNodeResponse.record:type_name -> cairn.meta.v1.NodeRecord
-	76, // 5: cairn.cluster.v1.StartOperationRequest.operation:type_name -> cairn.meta.v1.Operation
-	76, // 6: cairn.cluster.v1.StartOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	76, // 7: cairn.cluster.v1.ListOperationsResponse.operations:type_name -> cairn.meta.v1.Operation
+	75, // 4: cairn.cluster.v1.ChangeNodeResponse.record:type_name -> cairn.meta.v1.NodeRecord
+	77, // 5: cairn.cluster.v1.StartOperationRequest.operation:type_name -> cairn.meta.v1.Operation
+	77, // 6: cairn.cluster.v1.StartOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	77, // 7: cairn.cluster.v1.ListOperationsResponse.operations:type_name -> cairn.meta.v1.Operation
 	1,  // 8: cairn.cluster.v1.ChangeOperationRequest.change:type_name -> cairn.cluster.v1.OperationChange
-	76, // 9: cairn.cluster.v1.ChangeOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	76, // 10: cairn.cluster.v1.WatchOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	77, // 11: cairn.cluster.v1.GetPolicyResponse.stored:type_name -> cairn.meta.v1.PolicyRecord
-	77, // 12: cairn.cluster.v1.GetPolicyResponse.effective:type_name -> cairn.meta.v1.PolicyRecord
-	77, // 13: cairn.cluster.v1.SetPolicyRequest.policy:type_name -> cairn.meta.v1.PolicyRecord
-	77, // 14: cairn.cluster.v1.SetPolicyResponse.policy:type_name -> cairn.meta.v1.PolicyRecord
-	23, // 15: cairn.cluster.v1.SafeToStopResponse.findings:type_name -> cairn.cluster.v1.StopFinding
-	78, // 16: cairn.cluster.v1.ExplainRangeResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	30, // 17: cairn.cluster.v1.CheckResponse.progress:type_name -> cairn.cluster.v1.CheckProgress
-	31, // 18: cairn.cluster.v1.CheckResponse.finding:type_name -> cairn.cluster.v1.CheckFinding
-	32, // 19: cairn.cluster.v1.CheckResponse.unseen:type_name -> cairn.cluster.v1.CheckUnseen
-	33, // 20: cairn.cluster.v1.CheckResponse.summary:type_name -> cairn.cluster.v1.CheckSummary
+	77, // 9: cairn.cluster.v1.ChangeOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	77, // 10: cairn.cluster.v1.WatchOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	78, // 11: cairn.cluster.v1.GetPolicyResponse.stored:type_name -> cairn.meta.v1.PolicyRecord
+	78, // 12: cairn.cluster.v1.GetPolicyResponse.effective:type_name -> cairn.meta.v1.PolicyRecord
+	78, // 13: cairn.cluster.v1.SetPolicyRequest.policy:type_name -> cairn.meta.v1.PolicyRecord
+	78, // 14: cairn.cluster.v1.SetPolicyResponse.policy:type_name -> cairn.meta.v1.PolicyRecord
+	24, // 15: cairn.cluster.v1.SafeToStopResponse.findings:type_name -> cairn.cluster.v1.StopFinding
+	79, // 16: cairn.cluster.v1.ExplainRangeResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	31, // 17: cairn.cluster.v1.CheckResponse.progress:type_name -> cairn.cluster.v1.CheckProgress
+	32, // 18: cairn.cluster.v1.CheckResponse.finding:type_name -> cairn.cluster.v1.CheckFinding
+	33, // 19: cairn.cluster.v1.CheckResponse.unseen:type_name -> cairn.cluster.v1.CheckUnseen
+	34, // 20: cairn.cluster.v1.CheckResponse.summary:type_name -> cairn.cluster.v1.CheckSummary
 	2,  // 21: cairn.cluster.v1.CheckFinding.part:type_name -> cairn.cluster.v1.CheckPart
-	79, // 22: cairn.cluster.v1.CreateKeyspaceRequest.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	80, // 23: cairn.cluster.v1.CreateKeyspaceRequest.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	81, // 24: cairn.cluster.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	82, // 25: cairn.cluster.v1.CreateKeyspaceResponse.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	82, // 26: cairn.cluster.v1.ListKeyspacesResponse.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
-	44, // 27: cairn.cluster.v1.ListRangesResponse.ranges:type_name -> cairn.cluster.v1.IndexedRange
-	81, // 28: cairn.cluster.v1.IndexedRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	81, // 29: cairn.cluster.v1.MergeRangeResponse.merged:type_name -> cairn.meta.v1.RangeDescriptor
-	81, // 30: cairn.cluster.v1.SplitRangeResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	81, // 31: cairn.cluster.v1.SplitRangeResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	74, // 32: cairn.cluster.v1.JoinRequest.node:type_name -> cairn.meta.v1.NodeRecord
-	83, // 33: cairn.cluster.v1.JoinRequest.lineage:type_name -> cairn.meta.v1.Lineage
-	74, // 34: cairn.cluster.v1.JoinResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
-	81, // 35: cairn.cluster.v1.JoinResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
-	74, // 36: cairn.cluster.v1.AnnounceRequest.node:type_name -> cairn.meta.v1.NodeRecord
-	83, // 37: cairn.cluster.v1.AnnounceRequest.lineage:type_name -> cairn.meta.v1.Lineage
-	74, // 38: cairn.cluster.v1.AnnounceResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
-	81, // 39: cairn.cluster.v1.AnnounceResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
-	61, // 40: cairn.cluster.v1.StatusResponse.nodes:type_name -> cairn.cluster.v1.NodeEntry
-	63, // 41: cairn.cluster.v1.StatusResponse.ranges:type_name -> cairn.cluster.v1.RangeEntry
-	84, // 42: cairn.cluster.v1.StatusResponse.shard_groups:type_name -> cairn.cluster.v1.ShardGroupStatus
-	74, // 43: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
-	62, // 44: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
-	81, // 45: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	65, // 46: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
-	64, // 47: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
-	85, // 48: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
-	86, // 49: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
-	87, // 50: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
-	74, // 51: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
-	69, // 52: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
-	68, // 53: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
-	62, // 54: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
-	88, // 55: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
-	89, // 56: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	90, // 57: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
-	91, // 58: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
-	81, // 59: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	70, // 60: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
-	64, // 61: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
-	81, // 62: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
-	72, // 63: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
-	3,  // 64: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
-	81, // 65: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
-	49, // 66: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
-	51, // 67: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
-	53, // 68: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
-	55, // 69: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
-	57, // 70: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
-	59, // 71: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
-	66, // 72: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
-	34, // 73: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
-	38, // 74: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
-	40, // 75: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
-	42, // 76: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
-	45, // 77: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
-	28, // 78: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
-	46, // 79: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
-	35, // 80: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
-	4,  // 81: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
-	7,  // 82: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
-	9,  // 83: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
-	11, // 84: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
-	13, // 85: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
-	15, // 86: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
-	17, // 87: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
-	19, // 88: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
-	21, // 89: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
-	24, // 90: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
-	26, // 91: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
-	86, // 92: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
-	87, // 93: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
-	50, // 94: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	52, // 95: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	54, // 96: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	56, // 97: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	58, // 98: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	60, // 99: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	67, // 100: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	37, // 101: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	39, // 102: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	41, // 103: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	43, // 104: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	48, // 105: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	29, // 106: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	47, // 107: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	36, // 108: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	5,  // 109: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	8,  // 110: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	10, // 111: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	12, // 112: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	14, // 113: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	16, // 114: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	18, // 115: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	20, // 116: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	22, // 117: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	25, // 118: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	27, // 119: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	92, // 120: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	91, // 121: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	94, // [94:122] is the sub-list for method output_type
-	66, // [66:94] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	80, // 22: cairn.cluster.v1.CreateKeyspaceRequest.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	81, // 23: cairn.cluster.v1.CreateKeyspaceRequest.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	82, // 24: cairn.cluster.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	83, // 25: cairn.cluster.v1.CreateKeyspaceResponse.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	83, // 26: cairn.cluster.v1.ListKeyspacesResponse.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
+	45, // 27: cairn.cluster.v1.ListRangesResponse.ranges:type_name -> cairn.cluster.v1.IndexedRange
+	82, // 28: cairn.cluster.v1.IndexedRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	82, // 29: cairn.cluster.v1.MergeRangeResponse.merged:type_name -> cairn.meta.v1.RangeDescriptor
+	82, // 30: cairn.cluster.v1.SplitRangeResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	82, // 31: cairn.cluster.v1.SplitRangeResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	75, // 32: cairn.cluster.v1.JoinRequest.node:type_name -> cairn.meta.v1.NodeRecord
+	84, // 33: cairn.cluster.v1.JoinRequest.lineage:type_name -> cairn.meta.v1.Lineage
+	75, // 34: cairn.cluster.v1.JoinResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
+	82, // 35: cairn.cluster.v1.JoinResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
+	75, // 36: cairn.cluster.v1.AnnounceRequest.node:type_name -> cairn.meta.v1.NodeRecord
+	84, // 37: cairn.cluster.v1.AnnounceRequest.lineage:type_name -> cairn.meta.v1.Lineage
+	75, // 38: cairn.cluster.v1.AnnounceResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
+	82, // 39: cairn.cluster.v1.AnnounceResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
+	62, // 40: cairn.cluster.v1.StatusResponse.nodes:type_name -> cairn.cluster.v1.NodeEntry
+	64, // 41: cairn.cluster.v1.StatusResponse.ranges:type_name -> cairn.cluster.v1.RangeEntry
+	85, // 42: cairn.cluster.v1.StatusResponse.shard_groups:type_name -> cairn.cluster.v1.ShardGroupStatus
+	75, // 43: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
+	3,  // 44: cairn.cluster.v1.NodeEntry.security:type_name -> cairn.cluster.v1.Security
+	63, // 45: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
+	82, // 46: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	66, // 47: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
+	65, // 48: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
+	86, // 49: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
+	87, // 50: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
+	88, // 51: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
+	75, // 52: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
+	70, // 53: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
+	69, // 54: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
+	63, // 55: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
+	89, // 56: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
+	90, // 57: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
+	3,  // 58: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
+	91, // 59: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
+	92, // 60: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
+	82, // 61: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	71, // 62: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
+	65, // 63: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
+	82, // 64: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
+	73, // 65: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
+	4,  // 66: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
+	82, // 67: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
+	50, // 68: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
+	52, // 69: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
+	54, // 70: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
+	56, // 71: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
+	58, // 72: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
+	60, // 73: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
+	67, // 74: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
+	35, // 75: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
+	39, // 76: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
+	41, // 77: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
+	43, // 78: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
+	46, // 79: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
+	29, // 80: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
+	47, // 81: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
+	36, // 82: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
+	5,  // 83: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
+	8,  // 84: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
+	10, // 85: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
+	12, // 86: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
+	14, // 87: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
+	16, // 88: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
+	18, // 89: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
+	20, // 90: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
+	22, // 91: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
+	25, // 92: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
+	27, // 93: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
+	87, // 94: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
+	88, // 95: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
+	51, // 96: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	53, // 97: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	55, // 98: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	57, // 99: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	59, // 100: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	61, // 101: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	68, // 102: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38, // 103: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40, // 104: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42, // 105: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	44, // 106: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	49, // 107: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30, // 108: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	48, // 109: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37, // 110: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,  // 111: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,  // 112: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11, // 113: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	13, // 114: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15, // 115: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17, // 116: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19, // 117: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21, // 118: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23, // 119: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26, // 120: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28, // 121: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	93, // 122: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	92, // 123: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	96, // [96:124] is the sub-list for method output_type
+	68, // [68:96] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_cluster_proto_init() }
@@ -5337,7 +5416,7 @@ func file_api_clusterpb_cluster_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_cluster_proto_rawDesc), len(file_api_clusterpb_cluster_proto_rawDesc)),
-			NumEnums:      4,
+			NumEnums:      5,
 			NumMessages:   70,
 			NumExtensions: 0,
 			NumServices:   1,

@@ -23,7 +23,7 @@ func (c Cairn) Binary() string { return c.Path }
 // Args implements System.
 func (c Cairn) Args(l Layout, i int) []string {
 	args := []string{
-		"start", "--store", l.Store[i], "--listen", l.Client[i], "--advertise", l.Client[i],
+		"start", "--insecure", "--store", l.Store[i], "--listen", l.Client[i], "--advertise", l.Client[i],
 		"--join", strings.Join(l.Client[:], ","), "--bootstrap-expect", fmt.Sprint(Nodes),
 	}
 	if c.Profile {
@@ -34,7 +34,7 @@ func (c Cairn) Args(l Layout, i int) []string {
 
 // JoinArgs implements Joiner.
 func (c Cairn) JoinArgs(l Layout, address, store string) []string {
-	args := []string{"start", "--store", store, "--listen", address, "--advertise", address, "--join", strings.Join(l.Client[:], ",")}
+	args := []string{"start", "--insecure", "--store", store, "--listen", address, "--advertise", address, "--join", strings.Join(l.Client[:], ",")}
 	return append(args, c.Extra...)
 }
 

@@ -104,7 +104,7 @@ func ownKeyspaces() []string { return []string{"root", "meta", "sys"} }
 
 func (m *cairn) boot(i int) error {
 	command := []string{
-		m.installed("cairn"), "start", "--name", machineName(i), "--store", m.path(i, "cairn"), "--listen", m.endpoint(i),
+		m.installed("cairn"), "start", "--insecure", "--name", machineName(i), "--store", m.path(i, "cairn"), "--listen", m.endpoint(i),
 		"--join", m.endpoint(0) + "," + m.endpoint(1) + "," + m.endpoint(2),
 	}
 	if i < servers {

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -10,6 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
@@ -41,10 +41,19 @@ func completeValues(c *cobra.Command, flag string, values ...string) {
 
 // completer returns a completion that asks a node, and offers nothing if the node does not answer.
 func completer(e env, list lister) cobra.CompletionFunc {
+	return connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) ([]string, error) {
+		return list(ctx, clusterpb.NewClusterClient(conn))
+	})
+}
+
+// connCompleter is like completer, for values of another gRPC service.
+func connCompleter(e env, list func(context.Context, *grpc.ClientConn) ([]string, error)) cobra.CompletionFunc {
 	return func(c *cobra.Command, args []string, word string) ([]string, cobra.ShellCompDirective) {
-		host := &hostFlag{address: cmp.Or(e.getenv(hostEnv), defaultAddress)}
-		if f := c.Flags().Lookup("host"); f != nil && f.Changed {
-			host.address = f.Value.String()
+		host := defaultHost(e)
+		for name, value := range map[string]*string{"host": &host.address, "certs": &host.certs} {
+			if f := c.Flags().Lookup(name); f != nil && f.Changed {
+				*value = f.Value.String()
+			}
 		}
 		conn, err := host.dial()
 		if err != nil {
@@ -53,7 +62,7 @@ func completer(e env, list lister) cobra.CompletionFunc {
 		defer func() { _ = conn.Close() }()
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(c.Context()), completeTimeout)
 		defer cancel()
-		all, err := list(ctx, clusterpb.NewClusterClient(conn))
+		all, err := list(ctx, conn)
 		if err != nil {
 			return nil, cobra.ShellCompDirectiveNoFileComp
 		}

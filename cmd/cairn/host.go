@@ -3,8 +3,15 @@ package main
 import (
 	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
+	"io"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -15,6 +22,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/membership"
 )
 
@@ -22,11 +31,15 @@ const (
 	// defaultAddress is the default of --listen and --host. It is reachable only from this machine, so a node of a real cluster needs --listen.
 	defaultAddress = "127.0.0.1:" + membership.DefaultPort
 	hostEnv        = "CAIRN_HOST"
+	certsEnv       = "CAIRN_CERTS"
+	// usualStore is the default of --host on a machine where a secure node has this store directory.
+	usualStore = "/var/lib/cairn"
 )
 
 // hostFlag is the --host flag of commands that connect to a node.
 type hostFlag struct {
-	address     string
+	address     string        // HOST:PORT, or the directory of a store
+	certs       string        // directory; empty: no TLS
 	connectWait time.Duration // how long to wait until the node accepts connections
 	notice      *waitNotice   // nil: print no notices about slow calls
 }
@@ -35,15 +48,33 @@ type hostFlag struct {
 const defaultConnectWait = 2 * time.Second
 
 func addHost(c *cobra.Command, e env) *hostFlag {
-	h := &hostFlag{address: cmp.Or(e.getenv(hostEnv), defaultAddress), connectWait: defaultConnectWait, notice: &waitNotice{w: e.err}}
-	c.Flags().StringVar(&h.address, "host", h.address, "connect to the node at `HOST:PORT`; $"+hostEnv+" sets the default")
+	h := defaultHost(e)
+	h.connectWait, h.notice = defaultConnectWait, &waitNotice{w: e.err}
+	c.Flags().StringVar(&h.address, "host", h.address, "connect to the node at `HOST:PORT`, or as admin to the secure node whose store is at this path; $"+hostEnv+" sets the default")
+	c.Flags().StringVar(&h.certs, "certs", h.certs, "connect with TLS and the files in `DIR`, from cairn user add; $"+certsEnv+" sets the default")
 	completeFlag(c, "host", completer(e, listAddresses))
 	return h
 }
 
+func defaultHost(e env) *hostFlag {
+	h := &hostFlag{address: cmp.Or(e.getenv(hostEnv), defaultAddress), certs: e.getenv(certsEnv)}
+	if _, err := os.Stat(filepath.Join(usualStore, node.AdminSocket)); err == nil && e.getenv(hostEnv) == "" {
+		h.address = usualStore
+	}
+	return h
+}
+
+// at returns the flag for another node, with the same certificates.
+func (h *hostFlag) at(address string) *hostFlag { return &hostFlag{address: address, certs: h.certs} }
+
+// isStore reports whether --host is the path of a store directory.
+func (h *hostFlag) isStore() bool {
+	return strings.HasPrefix(h.address, "/") || strings.HasPrefix(h.address, ".")
+}
+
 // dial connects to the node. If the node is unreachable, the first call reports it.
 func (h *hostFlag) dial() (*grpc.ClientConn, error) {
-	if err := membership.CheckAddress(h.address); err != nil {
+	if err := membership.CheckAddress(h.address); err != nil && !h.isStore() {
 		return nil, &usageError{[]error{fmt.Errorf("--host: %w: give the HOST:PORT of a node", err)}}
 	}
 	opts := []grpc.DialOption{grpc.WithUnaryInterceptor(markNoResponse)}
@@ -51,7 +82,17 @@ func (h *hostFlag) dial() (*grpc.ClientConn, error) {
 		h.notice.address = h.address
 		opts = []grpc.DialOption{grpc.WithChainUnaryInterceptor(h.notice.unary, markNoResponse), grpc.WithStreamInterceptor(h.notice.stream)}
 	}
-	conn, err := membership.DialWith(h.address, append(opts, grpc.WithConnectParams(connectParams()))...)
+	connect := membership.DialWith
+	if h.isStore() {
+		connect = node.DialAdmin
+	} else if h.certs != "" {
+		creds, err := client.LoadCredentials(h.certs)
+		if err != nil {
+			return nil, &usageError{[]error{fmt.Errorf("--certs: %w", err)}}
+		}
+		opts = append(opts, grpc.WithTransportCredentials(creds))
+	}
+	conn, err := connect(h.address, append(opts, grpc.WithConnectParams(connectParams()))...)
 	if err == nil {
 		h.awaitConnection(conn)
 	}
@@ -121,6 +162,13 @@ func (h *hostFlag) explain(what string, err error) error {
 		if responded {
 			return fmt.Errorf("%s: the node at %s cannot serve the request now: %s: try again, or try another node with --host", what, h.address, s.Message())
 		}
+		if h.isStore() {
+			return fmt.Errorf("%s: cannot connect to %s: check that a secure node runs on this store, and run the command as its user or as root",
+				what, filepath.Join(h.address, node.AdminSocket))
+		}
+		if problem := h.tlsProblem(); problem != "" {
+			return fmt.Errorf("%s: the node at %s %s", what, h.address, problem)
+		}
 		return fmt.Errorf("%s: cannot reach the node at %s: %s: check --host, and that the node is running",
 			what, h.address, status.Convert(membership.Unreachable(context.Background(), h.address, unreachable.error)).Message())
 	case codes.DeadlineExceeded:
@@ -129,4 +177,36 @@ func (h *hostFlag) explain(what string, err error) error {
 		return fmt.Errorf("%s: the server at %s does not support this request: check that --host is a Cairn node, and its version", what, h.address)
 	}
 	return fmt.Errorf("%s: %s", what, s.Message())
+}
+
+// tlsProblem returns why the node and this command do not agree on TLS, or "". gRPC only reports a closed connection, so it connects once more.
+func (h *hostFlag) tlsProblem() string {
+	cfg := &tls.Config{InsecureSkipVerify: true} // nothing is sent
+	if h.certs != "" {
+		var err error
+		if cfg, err = client.LoadTLS(h.certs); err != nil {
+			return ""
+		}
+	}
+	cfg.NextProtos = []string{"h2"}
+	conn, err := tls.DialWithDialer(&net.Dialer{Timeout: defaultConnectWait}, "tcp", h.address, cfg)
+	if err == nil {
+		defer conn.Close()
+		_ = conn.SetDeadline(time.Now().Add(defaultConnectWait)) // fails only if conn is closed
+		_, err = conn.Read(make([]byte, 1))                      // with TLS 1.3, the refusal of a client's certificate arrives after the handshake
+	}
+	var unverified *tls.CertificateVerificationError
+	var op *net.OpError
+	switch {
+	case h.certs == "" && err == nil:
+		return "requires TLS: give --certs DIR, or on the node's machine its store directory as --host"
+	case h.certs == "":
+	case errors.As(err, &unverified):
+		return fmt.Sprintf("cannot be verified with the files in %s: %v: use its advertised address, and the %s of its cluster", h.certs, unverified.Err, client.CAFile)
+	case errors.As(err, &op) && op.Op == "remote error":
+		return fmt.Sprintf("refuses the certificate in %s (%v): get a new one with cairn cert create", h.certs, op.Err)
+	case errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET):
+		return "does not accept TLS: omit --certs, and unset $" + certsEnv
+	}
+	return ""
 }

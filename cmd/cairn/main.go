@@ -89,8 +89,8 @@ func newRoot(e env, parsed *bool) *cobra.Command {
 		Long: `Cairn manages the cluster of a distributed database from inside the database's own nodes. It tracks which nodes are members and which have
 failed, and stores the cluster's metadata in a replicated store. Clients of etcd v3 work with it unchanged.`,
 		Example: `  cairn demo
-  cairn start --store /var/lib/cairn --listen 10.0.0.1:7400 --join 10.0.0.2:7400,10.0.0.3:7400
-  cairn init --host 10.0.0.1:7400
+  cairn start --store /var/lib/cairn --advertise db1:7400 --bootstrap-expect 1
+  CAIRN_TOKEN=… cairn start --store /var/lib/cairn --advertise db2:7400 --join db1:7400
   cairn status --ranges`,
 		Version:       versionText(),
 		SilenceErrors: true,
@@ -113,6 +113,7 @@ failed, and stores the cluster's metadata in a replicated store. Clients of etcd
 	root.SetVersionTemplate("cairn {{.Version}}\n")
 	root.AddCommand(newStart(e), newInit(e), newStatus(e), newKeyspace(e), newShardGroup(e), newShard(e), newNode(e), newRange(e), newOp(e), newEvents(e),
 		newPolicy(e), newSnapshot(e), newRecover(e), newSim(e), newDebug(e), newDemo(e), newVersion(e))
+	root.AddCommand(newToken(e), newCA(e), newCert(e))
 	disableFileCompletion(root)
 	return root
 }

@@ -84,7 +84,7 @@ func (n *waitNotice) watch(ctx context.Context, cc *grpc.ClientConn) (answered f
 
 // explain prints the cause after the node has rejected a call.
 func (n *waitNotice) explain(h *hostFlag) {
-	conn, err := (&hostFlag{address: h.address}).dial()
+	conn, err := h.at(h.address).dial()
 	if err != nil {
 		return
 	}

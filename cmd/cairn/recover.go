@@ -89,7 +89,7 @@ that replica. Later writes may be lost.`,
 		if s.lost, err = out.nodes.parseAll(*lost); err != nil {
 			return err
 		}
-		s.surveyKnown(c.Context())
+		s.surveyKnown(c.Context(), host)
 		plan, err := s.plan()
 		if err != nil {
 			return fmt.Errorf("recover plan: %w", err)
@@ -149,13 +149,13 @@ func (s *surveyor) has(node uint64) bool {
 }
 
 // surveyKnown surveys the other nodes that the surveyed ones know, until there are no new ones.
-func (s *surveyor) surveyKnown(ctx context.Context) {
+func (s *surveyor) surveyKnown(ctx context.Context, host *hostFlag) {
 	for i := 0; i < len(s.surveys); i++ {
 		for _, n := range s.surveys[i].Nodes {
 			if _, tried := s.failed[n.NodeId]; tried || liveness.IsFinal(n.State) || s.has(n.NodeId) || slices.Contains(s.lost, n.NodeId) {
 				continue
 			}
-			if err := s.survey(ctx, &hostFlag{address: n.Address}); err != nil {
+			if err := s.survey(ctx, host.at(n.Address)); err != nil {
 				cause := status.Convert(membership.Unreachable(ctx, n.Address, err)).Message()
 				s.failed[n.NodeId] = fmt.Errorf("n%d at %s: %s", n.NodeId, n.Address, cause)
 			}

@@ -22,6 +22,7 @@ import (
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/shards"
+	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
@@ -54,6 +55,7 @@ type startFlags struct {
 	logLevel, logFormat      string
 	pprof                    string
 	postgres                 string
+	security                 trust.Options
 }
 
 func newStart(e env) *cobra.Command {
@@ -70,6 +72,10 @@ A node that has joined before needs --join only if all nodes that it knows have 
 --join also accepts DNS names: dns:NAME:PORT stands for every address of NAME, and srv:NAME for the hosts and ports of its SRV records. They
 are resolved again on every attempt.
 
+A new node that other machines can reach is secure: it uses TLS, and authenticates every caller. The first node creates the cluster's CA and
+a join token, which it prints, or writes to STORE/join-token. Other nodes need a token in $CAIRN_TOKEN until they have joined. A node on
+loopback uses no TLS unless it has a token or --secure. A store stays as it is: cairn ca init secures an insecure cluster.
+
 Exit codes:
   0   stopped by a signal
   1   failed; a restart may help
@@ -82,15 +88,24 @@ With systemd, set RestartPreventExitStatus=10.`,
   cairn start --store ./n1 --listen 127.0.0.1:7401 --bootstrap-expect 3 \
     --join 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403
 
-  # three nodes that find each other through DNS
-  cairn start --store /var/lib/cairn --listen :7400 --advertise "$(hostname -f):7400" \
+  # the first node of a secure cluster, which prints a token; then a second one
+  cairn start --store /var/lib/cairn --advertise db1:7400 --bootstrap-expect 1
+  CAIRN_TOKEN=… cairn start --store /var/lib/cairn --advertise db2:7400 --join db1:7400
+
+  # three nodes that find each other through DNS, with one token from cairn token create --bootstrap
+  CAIRN_TOKEN=… cairn start --store /var/lib/cairn --advertise "$(hostname -f):7400" \
     --join srv:_cairn._tcp.example.org --bootstrap-expect 3
 
-  # a node with a locality, which other nodes reach at its host name
-  cairn start --store /var/lib/cairn --listen :7400 --advertise db1.example.com:7400 \
+  # a node with a locality, in a cluster without TLS
+  cairn start --store /var/lib/cairn --insecure --advertise db1.example.com:7400 \
     --join db2.example.com:7400,db3.example.com:7400 --locality region=eu,zone=a`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
+			if _, port, err := net.SplitHostPort(f.advertise); err == nil && !c.Flags().Changed("listen") {
+				if f.listen = ":" + port; membership.IsLoopback(f.advertise) {
+					f.listen = f.advertise
+				}
+			}
 			cfg, err := f.config(e)
 			if err != nil {
 				return err
@@ -106,7 +121,7 @@ With systemd, set RestartPreventExitStatus=10.`,
 			if e.getenv("GOGC") == "" {
 				debug.SetGCPercent(gcPercent)
 			}
-			return withExitCode(runNode(c.Context(), cfg, f.pprof))
+			return withExitCode(runNode(c.Context(), e, cfg, f.pprof))
 		},
 	}
 	f.register(c)
@@ -119,9 +134,15 @@ func (f *startFlags) register(c *cobra.Command) {
 	fs.SortFlags = false
 	fs.StringVar(&f.store, "store", "", "store the node's data in `DIR`, which is created if it does not exist (required)")
 	fs.StringVar(&f.name, "name", "", "`NAME` of the node, unique in the cluster (default: the host name, with the port unless it is "+membership.DefaultPort+")")
-	fs.StringVar(&f.listen, "listen", defaultAddress, "listen on `HOST:PORT`")
+	fs.StringVar(&f.listen, "listen", defaultAddress, "listen on `HOST:PORT`; with --advertise, the default is its port on all addresses")
 	fs.StringVar(&f.advertise, "advertise", "", "let other nodes and clients connect to this node at `HOST:PORT` (default: --listen)")
 	fs.StringSliceVar(&f.join, "join", nil, "join the cluster of the nodes at `HOST:PORT,...`, dns:NAME:PORT or srv:NAME; the list may include this node")
+	fs.BoolVar(&f.security.Insecure, "insecure", false, "accept connections without TLS and authentication; anyone who can reach the node can do everything")
+	fs.BoolVar(&f.security.Secure, "secure", false, "use TLS and authentication on loopback, too")
+	fs.StringSliceVar(&f.security.Hosts, "san", nil, "also put these names or IP addresses `HOST,...` into the node's certificate")
+	fs.StringVar(&f.security.CertFile, "cert", "", "show clients the certificate chain in `FILE` instead of the node's; it is reloaded when it changes")
+	fs.StringVar(&f.security.KeyFile, "key", "", "`FILE` with the private key of --cert")
+	fs.StringVar(&f.security.ClientCAFile, "client-ca", "", "also accept client certificates of the CAs in `FILE`; their common name is the user")
 	fs.StringVar(&f.locality, "locality", "", "location of the node as `KEY=VALUE,...`, outermost tier first, such as region=eu,zone=a")
 	fs.StringArrayVar(&f.attributes, "attribute", nil, "give the node the attribute `WORD`, such as ssd, for placement constraints; can be repeated")
 	fs.IntVar(&f.expect, "bootstrap-expect", 0, "create a cluster as soon as `N` nodes, including this one, have found each other")
@@ -175,6 +196,8 @@ func (f *startFlags) config(e env) (node.Config, error) {
 		WatchProgressInterval: f.watchProgress, SupportInterval: f.supportInterval, SupportDuration: f.supportDuration, Retention: keep,
 		Locality: locality, Attributes: f.attributes, Shards: agents, UnsafeTesting: f.unsafeTesting, Version: version, Logger: logger,
 	}
+	cfg.Security = f.security
+	cfg.Security.Token = e.getenv(tokenEnv)
 	cfg.EnsureDefaults()
 	problems = append(problems, flatten(cfg.Validate())...)
 	if f.pprof != "" {
@@ -245,7 +268,7 @@ const stopTimeout = time.Minute
 
 // runNode runs a node until ctx ends or the node fails. It does not stop a failed node, because its store may block forever; ending the process is
 // always safe.
-func runNode(ctx context.Context, cfg node.Config, pprofAddress string) error {
+func runNode(ctx context.Context, e env, cfg node.Config, pprofAddress string) error {
 	signal.Ignore(syscall.SIGPIPE) // keep running when the reader of the log exits
 	if pprofAddress != "" {
 		stop, err := servePprof(pprofAddress)
@@ -270,6 +293,7 @@ func runNode(ctx context.Context, cfg node.Config, pprofAddress string) error {
 		select {
 		case <-ready:
 			cfg.Logger.Info("ready to serve client requests", "address", cfg.Advertise)
+			showFirstToken(e, &cfg)
 			ready = nil // log it once
 		case err := <-n.Fatal():
 			return err

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/node/membership"
 )
 
 // statusTimeout limits a status request. The node itself waits up to 2 s for the others.
@@ -79,6 +80,7 @@ type nodeView struct {
 	Reachable bool   `json:"reachable"`
 	Problem   string `json:"problem"` // why it is not reachable
 	Version   string `json:"version"`
+	Insecure  bool   `json:"insecure"` // other machines can connect without TLS, or the node has --insecure
 }
 
 type rangeView struct {
@@ -121,7 +123,7 @@ func toStatusView(s *clusterpb.StatusResponse) *statusView {
 		address[n.Node.NodeId] = n.Node.Address
 		v.Nodes = append(v.Nodes, nodeView{ID: n.Node.NodeId, Name: n.Node.Name, Address: n.Node.Address,
 			Locality: localityString(n.Node.Locality), State: enumString("NODE_STATE_", n.Node.State.String()), Reachable: n.Reachable, Problem: n.Error,
-			Version: n.Node.Version})
+			Version: n.Node.Version, Insecure: isInsecure(n)})
 	}
 	for _, g := range s.ShardGroups {
 		v.ShardGroups = append(v.ShardGroups, toGroupStatusView(g))
@@ -140,6 +142,26 @@ func toStatusView(s *clusterpb.StatusResponse) *statusView {
 		v.Ranges = append(v.Ranges, rv)
 	}
 	return v
+}
+
+func isInsecure(n *clusterpb.NodeEntry) bool {
+	if n.Security == clusterpb.Security_SECURITY_UNSPECIFIED { // a version without TLS
+		return n.Reachable && !membership.IsLoopback(n.Node.Address)
+	}
+	return n.Security == clusterpb.Security_SECURITY_INSECURE
+}
+
+func (p printer) insecureNodes(v *statusView) (err error) {
+	var ids []uint64
+	for _, n := range v.Nodes {
+		if n.Insecure {
+			ids = append(ids, n.ID)
+		}
+	}
+	if len(ids) > 0 {
+		_, err = fmt.Fprintf(p.w, "\nINSECURE: anyone who can reach %s can read and change everything: see cairn ca init --help\n", p.nodes.list(ids))
+	}
+	return err
 }
 
 func enumString(prefix, name string) string { return strings.ToLower(strings.TrimPrefix(name, prefix)) }
@@ -169,7 +191,10 @@ func (p printer) status(v *statusView, ranges bool) error {
 		}
 		rows = append(rows, []string{p.nodes.name(n.ID), fmt.Sprintf("n%d", n.ID), n.Address, orDash(n.Locality), n.State, orDash(n.Version), reachable})
 	}
-	if err := p.rows(nil, append(rows, p.groupRows(v.ShardGroups)...)); err != nil || !ranges {
+	if err := p.rows(nil, append(rows, p.groupRows(v.ShardGroups)...)); err != nil {
+		return err
+	}
+	if err := p.insecureNodes(v); err != nil || !ranges {
 		return err
 	}
 	if _, err := fmt.Fprintln(p.w); err != nil {

@@ -153,12 +153,16 @@ type progress struct {
 }
 
 func newProgress(w io.Writer, nodes *nodeDirectory) *progress {
-	p := &progress{w: w, nodes: nodes}
-	if f, ok := w.(*os.File); ok {
-		st, err := f.Stat()
-		p.bar = err == nil && st.Mode()&os.ModeCharDevice != 0
+	return &progress{w: w, nodes: nodes, bar: isTerminal(w)}
+}
+
+func isTerminal(w io.Writer) bool {
+	f, ok := w.(*os.File)
+	if !ok {
+		return false
 	}
-	return p
+	st, err := f.Stat()
+	return err == nil && st.Mode()&os.ModeCharDevice != 0
 }
 
 // barWidth is the width of the bar in characters, so that bar and text fit on a line.

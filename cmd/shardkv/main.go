@@ -56,6 +56,8 @@ func run(ctx context.Context, args []string) error {
 	locality := f.String("locality", "", "serve: location of the node, such as zone=a")
 	replaceLost := f.Bool("replace-lost", false, "serve: retire the previous node at this address, whose store is lost")
 	unsafe := f.Bool("unsafe-testing", false, "serve: let tests inject disk and clock faults into the node")
+	insecure := f.Bool("insecure", false, "serve: run the node without TLS; otherwise, outside loopback, it needs $CAIRN_TOKEN")
+	certs := f.String("certs", os.Getenv("CAIRN_CERTS"), "directory with the certificates for a secure cluster, from cairn user add")
 	socket := f.String("socket", "", "serve: let the Cairn node of another process manage the shards, through this Unix socket; --cairn and --join are unused")
 	group := f.String("group", "demo", "name of the shard group")
 	if err := f.Parse(args[1:]); err != nil {
@@ -64,6 +66,7 @@ func run(ctx context.Context, args []string) error {
 	if args[0] == "serve" {
 		manage := withNode(cairn.Config{
 			Store: filepath.Join(*dir, "cairn"), Name: *name, Listen: *at, Join: strings.FieldsFunc(*join, func(r rune) bool { return r == ',' }),
+			Token: os.Getenv("CAIRN_TOKEN"), Insecure: *insecure,
 			Locality: *locality, ReplaceLost: *replaceLost, UnsafeTesting: *unsafe, Logger: slog.New(slog.NewTextHandler(os.Stderr, nil)),
 		}, *group)
 		if *socket != "" {
@@ -71,7 +74,7 @@ func run(ctx context.Context, args []string) error {
 		}
 		return serve(ctx, *listen, filepath.Join(*dir, "data"), manage)
 	}
-	c, err := client.New(client.Config{Endpoints: strings.Split(*at, ",")})
+	c, err := connect(*at, *certs)
 	if err != nil {
 		return err
 	}
@@ -101,6 +104,17 @@ func run(ctx context.Context, args []string) error {
 		return load(ctx, kv)
 	}
 	return fmt.Errorf("unknown command %q\n\n%s", strings.Join(args, " "), usage)
+}
+
+// connect returns a client of Cairn. certs is empty for an insecure cluster.
+func connect(addresses, certs string) (_ *client.Client, err error) {
+	cfg := client.Config{Endpoints: strings.Split(addresses, ",")}
+	if certs != "" {
+		if cfg.Credentials, err = client.LoadCredentials(certs); err != nil {
+			return nil, err
+		}
+	}
+	return client.New(cfg)
 }
 
 // serve runs the database, while manage lets Cairn manage its shards.

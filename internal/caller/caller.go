@@ -24,7 +24,7 @@ const (
 	LocalAdmin
 	// Agent came through the store's agent socket.
 	Agent
-	// Joiner has proved that it holds a join token, or the key of a node whose certificate has expired.
+	// Joiner has proved that it holds a join token.
 	Joiner
 	// Node has shown the certificate of a member of the cluster.
 	Node
@@ -37,6 +37,8 @@ type Caller struct {
 	Name string
 	// Node is the id of a Node.
 	Node base.NodeID
+	// Key is the public key, in DER, that a Joiner or a Node has shown.
+	Key string
 	// Address is the remote address of the connection as host:port. It is empty for sockets and within the process.
 	Address string
 }

@@ -174,7 +174,7 @@ func (c *Cluster) node(i int, address, dir string, all []string) (*Node, error) 
 		n.enter = []string{"ip", "netns", "exec", c.network.namespace(i)} // exec replaces this command by the binary
 	}
 	n.args = []string{
-		"start", "--store", n.Dir, "--listen", address, "--advertise", address, "--join", strings.Join(all, ","),
+		"start", "--insecure", "--store", n.Dir, "--listen", address, "--advertise", address, "--join", strings.Join(all, ","),
 		"--bootstrap-expect", fmt.Sprint(len(all)), "--locality", "zone=" + zone(i), "--unsafe-testing",
 		"--split-qps", "0", // a load-based split could separate keys that a workload needs in one range
 	}

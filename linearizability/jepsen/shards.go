@@ -84,7 +84,7 @@ func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 	serve := []string{"serve", "--dir", n.Dir, "--group", groupName, "--listen", endpoint}
 	if mode == Embedded || mode == Mixed && n.Index%2 == 1 {
 		n.binary = binary
-		n.args = append(serve, "--cairn", n.ClientAddr, "--join", strings.Join(endpoints(c), ","), "--locality", "zone="+zone(n.Index), "--unsafe-testing")
+		n.args = append(serve, "--cairn", n.ClientAddr, "--join", strings.Join(endpoints(c), ","), "--locality", "zone="+zone(n.Index), "--unsafe-testing", "--insecure")
 		return
 	}
 	socket := filepath.Join(c.sockets, n.Name, "agent.sock")

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/proto"
 
@@ -55,6 +56,9 @@ func alive(n *metapb.NodeRecord) bool { return !liveness.IsFinal(n.State) }
 // admit decides on a node that requests an id. It is a pure function.
 func admit(t *nodeTable, n *newcomer) (*change, error) {
 	if old := t.byStore(n.node.StoreUuid); old != nil {
+		if !bytes.Equal(old.record.PublicKey, n.node.PublicKey) {
+			return nil, refusef("%s has joined with this store, but with another key: start with an empty store directory", base.NodeID(old.record.NodeId))
+		}
 		if err := n.checkReturn(old.record); err != nil {
 			return nil, err
 		}
@@ -70,6 +74,9 @@ func admit(t *nodeTable, n *newcomer) (*change, error) {
 		rec.Attributes, rec.Agents, rec.DiskBytes, rec.Cpus = n.node.Attributes, n.node.Agents, n.node.DiskBytes, n.node.Cpus
 		rec.Generation++
 		return &change{record: rec, writes: true, addresses: true, former: former}, nil
+	}
+	if len(n.node.PublicKey) > 0 && slices.ContainsFunc(t.nodes, func(r versionedRecord) bool { return bytes.Equal(r.record.PublicKey, n.node.PublicKey) }) {
+		return nil, refusef("another node has this store's key: start with an empty store directory")
 	}
 	former, err := n.takeAddress(t, 0)
 	if err != nil {
@@ -131,6 +138,7 @@ func (n *newcomer) newRecord(id uint64, state metapb.NodeState, reason string) *
 	return &metapb.NodeRecord{
 		NodeId: id, Name: node.Name, NameChosen: node.NameChosen, StoreUuid: node.StoreUuid, Address: node.Address, Locality: node.Locality, Version: node.Version,
 		Incarnation: node.Incarnation, Attributes: node.Attributes, Agents: node.Agents, DiskBytes: node.DiskBytes, Cpus: node.Cpus,
+		PublicKey: node.PublicKey, SealKey: node.SealKey,
 		Start: node.Start, State: state, Generation: 1, Reason: reason, SinceUnixMicros: n.unixMicros,
 	}
 }

@@ -104,6 +104,12 @@ func CheckAdvertised(advertise string, sources []string) error {
 	return nil
 }
 
+// IsLoopback reports whether only this machine can reach a HOST:PORT.
+func IsLoopback(address string) bool {
+	host, _, err := net.SplitHostPort(address)
+	return err == nil && loopback(host)
+}
+
 func loopback(host string) bool {
 	ip := net.ParseIP(host)
 	return ip.IsLoopback() || host == "localhost" || strings.HasSuffix(host, ".localhost")

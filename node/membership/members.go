@@ -36,7 +36,9 @@ type Config struct {
 	OnServing func(bool)
 	OnFinal   func(error)
 	Database  Database
-	Logger    *slog.Logger
+	// Dial connects to members, and DialJoiner also to nodes that ask to join.
+	Dial, DialJoiner Dialer
+	Logger           *slog.Logger
 }
 
 // Database adds the load of the database's shards to that of the node. shards.Shards implements it.
@@ -81,7 +83,9 @@ func New(cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt
 	m.gauges = NewGauges(GaugesConfig{Node: d.Node(), Store: s, Engine: d.Engine, Puts: s.Writes(), StoreDir: cfg.StoreDir})
 	m.fence = NewFence(FenceConfig{Node: d.Node(), Epoch: d.Identity().Epoch, Host: m, Logger: cfg.Logger})
 	var err error
-	m.registrar, err = NewRegistrar(RegistrarConfig{Cluster: rt, Identity: d.Identity, Version: cfg.Version, UnixMicros: cfg.UnixMicros, Logger: cfg.Logger})
+	m.registrar, err = NewRegistrar(RegistrarConfig{
+		Cluster: rt, Identity: d.Identity, Version: cfg.Version, Dial: cfg.DialJoiner, UnixMicros: cfg.UnixMicros, Logger: cfg.Logger,
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -166,13 +170,13 @@ func (m *Members) readRecords() error {
 	defer cancel()
 	records, err := systable.Nodes(ctx, systable.Serializable(m.router))
 	if err == nil {
-		m.learnRecords(records...)
+		m.LearnRecords(records...)
 	}
 	return err
 }
 
-// learnRecords merges records of `sys`, possibly including this node's own.
-func (m *Members) learnRecords(records ...*metapb.NodeRecord) {
+// LearnRecords merges records of `sys`, possibly including this node's own.
+func (m *Members) LearnRecords(records ...*metapb.NodeRecord) {
 	m.Learn(records...)
 	for _, r := range records {
 		m.fence.Learn(r)
@@ -263,7 +267,7 @@ func (m *Members) NodeStatus(ctx context.Context, node base.NodeID, ranges bool)
 	if !ok {
 		return nil, fmt.Errorf("the address of %s is unknown", node)
 	}
-	conn, err := Dial(address)
+	conn, err := m.cfg.Dial(address)
 	if err != nil {
 		return nil, err
 	}
@@ -309,7 +313,7 @@ func (m *Members) Epoch() uint64 { return m.fence.Epoch() }
 func (m *Members) OnHeartbeat(own *metapb.NodeRecord, alarms []*pb.AlarmMember) {
 	m.SetAlarms(alarms)
 	if own != nil {
-		m.learnRecords(own)
+		m.LearnRecords(own)
 	}
 }
 

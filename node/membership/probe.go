@@ -8,6 +8,7 @@ import (
 	"strconv"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -21,10 +22,17 @@ type Dialer func(address string) (*grpc.ClientConn, error)
 // other directly.
 func Dial(address string) (*grpc.ClientConn, error) { return DialWith(address) }
 
-// DialWith is like Dial, with additional options.
+// DialerWith returns the Dialer that uses the given credentials.
+func DialerWith(creds credentials.TransportCredentials) Dialer {
+	return func(address string) (*grpc.ClientConn, error) {
+		return DialWith(address, grpc.WithTransportCredentials(creds))
+	}
+}
+
+// DialWith is like Dial, with additional options, which may replace the credentials.
 func DialWith(address string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
-	return grpc.NewClient(address, append(opts, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy(),
-		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxStatusBytes)))...)
+	return grpc.NewClient(address, append([]grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy(),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxStatusBytes))}, opts...)...)
 }
 
 // uuidLen is the length of a store's uuid in bytes.

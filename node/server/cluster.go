@@ -65,7 +65,7 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *clusterpb.NodeStat
 
 func (c *services) nodeStatus(ctx context.Context, req *clusterpb.NodeStatusRequest) (*clusterpb.NodeStatusResponse, error) {
 	resp := &clusterpb.NodeStatusResponse{Node: c.ownRecord(), Store: c.node().Store.Metrics(), Supports: c.node().Store.SupportEntries()}
-	resp.Copying = c.node().Shards.Copying()
+	resp.Copying, resp.Security = c.node().Shards.Copying(), c.security()
 	if s := req.Shards; s != nil {
 		resp.Agents, resp.Shards = c.node().Shards.Inspect(ctx, &clusterpb.ListShardsRequest{Group: s.Group, First: s.First, Limit: min(s.Limit, maxListedShards)})
 	}

@@ -1,9 +1,11 @@
 package server
 
 import (
+	"context"
 	"errors"
 	"io"
 	"net"
+	"net/netip"
 	"sync"
 	"syscall"
 	"time"
@@ -12,19 +14,24 @@ import (
 )
 
 // connMux distributes the connections of a listener to two servers by the first bytes from the client: gRPC begins with HTTP/2's preface,
-// "PRI * HTTP/2.0", and HTTP/1 with a method. It peeks at the bytes in the socket buffer, so each server gets the accepted connection itself and not a
+// "PRI * HTTP/2.0", and HTTP/1 with a method. For TLS, the handshake decides (accept.go).
+// It peeks at the bytes in the socket buffer, so each server gets the accepted connection itself and not a
 // wrapper: gRPC's data path does not change, and gRPC can set TCP_USER_TIMEOUT on the socket. Anything unknown goes to gRPC, which rejects it, as it
 // does HTTP/2 clients without gRPC; etcd does the same.
 type connMux struct {
 	root       net.Listener
+	door       doorway
 	timeout    time.Duration // time limit for the first bytes
 	grpc, http *muxListener
-	done       chan struct{} // closed: no more connections are handed out
+	done       chan struct{}   // closed: no more connections are handed out
+	ctx        context.Context // ends with done
+	cancel     context.CancelFunc
 	once       sync.Once
 	wg         sync.WaitGroup
 
 	mu        sync.Mutex
-	undecided map[net.Conn]struct{} // waiting for the client's first bytes
+	undecided map[net.Conn]struct{} // waiting for the client's first bytes, or in a handshake
+	hosts     map[netip.Addr]int    // their number for each remote host
 	err       error                 // reason for the end
 }
 
@@ -34,8 +41,9 @@ type muxListener struct {
 	conns chan net.Conn // unbuffered, so that no connection is left in it
 }
 
-func newConnMux(root net.Listener, timeout time.Duration) *connMux {
-	s := &connMux{root: root, timeout: timeout, done: make(chan struct{}), undecided: make(map[net.Conn]struct{})}
+func newConnMux(root net.Listener, door doorway, timeout time.Duration) *connMux {
+	s := &connMux{root: root, door: door, timeout: timeout, done: make(chan struct{}), undecided: make(map[net.Conn]struct{}), hosts: make(map[netip.Addr]int)}
+	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.grpc, s.http = &muxListener{s, make(chan net.Conn)}, &muxListener{s, make(chan net.Conn)}
 	s.wg.Go(s.accept)
 	return s
@@ -65,6 +73,7 @@ func (s *connMux) close(why error) (err error) {
 		s.mu.Lock()
 		s.err = why
 		close(s.done)
+		s.cancel()
 		for c := range s.undecided {
 			_ = c.Close() // no data was read from it
 		}
@@ -109,14 +118,22 @@ func (s *connMux) decide(c net.Conn) {
 		_ = c.Close() // the client retries
 		return
 	}
-	to, err := s.detect(c)
+	first, err := s.detect(c)
+	handed := c
+	if err == nil {
+		handed, first, err = s.door.accept(s.ctx, c, first)
+	}
 	s.untrack(c)
 	if err != nil {
-		_ = c.Close() // client gone, time-out, or server stopped
+		_ = c.Close() // client gone or refused, time-out, or server stopped
 		return
 	}
+	to := s.grpc
+	if first == protocolHTTP {
+		to = s.http
+	}
 	select {
-	case to.conns <- c:
+	case to.conns <- handed:
 	case <-s.done:
 		_ = c.Close()
 	}
@@ -126,10 +143,11 @@ func (s *connMux) decide(c net.Conn) {
 func (s *connMux) track(c net.Conn) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.err != nil || len(s.undecided) >= undecidedConnections {
+	if s.err != nil || len(s.undecided) >= undecidedConnections || s.hosts[hostOf(c)] >= undecidedPerHost {
 		return false
 	}
 	s.undecided[c] = struct{}{}
+	s.hosts[hostOf(c)]++
 	return true
 }
 
@@ -137,35 +155,39 @@ func (s *connMux) untrack(c net.Conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	delete(s.undecided, c)
+	host := hostOf(c)
+	if s.hosts[host]--; s.hosts[host] == 0 {
+		delete(s.hosts, host)
+	}
 }
 
-// detect returns the listener for a connection.
-func (s *connMux) detect(c net.Conn) (*muxListener, error) {
+// hostOf returns the remote host of a TCP connection, and the zero value for others.
+func hostOf(c net.Conn) netip.Addr {
+	remote, _ := c.RemoteAddr().(*net.TCPAddr)
+	return remote.AddrPort().Addr()
+}
+
+// detect returns the protocol with which a connection starts.
+func (s *connMux) detect(c net.Conn) (protocol, error) {
 	if err := c.SetReadDeadline(time.Now().Add(s.timeout)); err != nil {
-		return nil, err
+		return undecided, err
 	}
-	http, err := peek(c)
+	p, err := peek(c)
 	if err != nil {
-		return nil, err
+		return undecided, err
 	}
-	if err := c.SetReadDeadline(time.Time{}); err != nil {
-		return nil, err
-	}
-	if http {
-		return s.http, nil
-	}
-	return s.grpc, nil
+	return p, c.SetReadDeadline(time.Time{})
 }
 
 // peek waits until the first bytes of a connection identify the protocol. It does not consume them.
-func peek(c net.Conn) (http bool, err error) {
+func peek(c net.Conn) (p protocol, err error) {
 	socket, ok := c.(syscall.Conn)
 	if !ok {
-		return false, errors.New("cannot detect the protocol: connection has no socket")
+		return undecided, errors.New("cannot detect the protocol: connection has no socket")
 	}
 	raw, err := socket.SyscallConn()
 	if err != nil {
-		return false, err
+		return undecided, err
 	}
 	var first [len(preface)]byte
 	var failed error
@@ -184,24 +206,41 @@ func peek(c net.Conn) (http bool, err error) {
 			failed = io.EOF
 			return true
 		}
-		http, decided = isHTTP1(first[:n])
-		return decided // if undecided, Read waits for more data
+		p = protocolOf(first[:n])
+		return p != undecided // if undecided, Read waits for more data
 	})
-	return http, errors.Join(err, failed)
+	return p, errors.Join(err, failed)
 }
 
 // preface is the part of HTTP/2's preface that no HTTP/1 method shares.
 const preface = "PRI"
 
-// isHTTP1 reports whether a connection that begins with first is HTTP/1. decided is false if more bytes are needed.
-func isHTTP1(first []byte) (http, decided bool) {
+// protocol is what a connection starts with.
+type protocol uint8
+
+const (
+	undecided protocol = iota // more bytes are needed
+	protocolGRPC
+	protocolHTTP
+	protocolTLS
+)
+
+// tlsHandshake is the first byte of a TLS connection.
+const tlsHandshake = 0x16
+
+// protocolOf returns the protocol of a connection that begins with first.
+func protocolOf(first []byte) protocol {
 	for i, b := range first {
 		switch {
+		case i == 0 && b == tlsHandshake:
+			return protocolTLS
 		case b < 'A' || b > 'Z':
-			return false, true
+			return protocolGRPC
 		case b != preface[i]:
-			return true, true
+			return protocolHTTP
+		case i == len(preface)-1:
+			return protocolGRPC
 		}
 	}
-	return false, len(first) == len(preface)
+	return undecided
 }

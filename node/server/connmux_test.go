@@ -11,17 +11,17 @@ import (
 	"golang.org/x/net/http2"
 )
 
-func TestIsHTTP1(t *testing.T) {
-	for _, c := range []struct {
-		first         string
-		http, decided bool
-	}{
-		{"P", false, false}, {"PR", false, false}, {"PRI", false, true}, {"PRI * HTTP/2.0", false, true},
-		{"PO", true, true}, {"PU", true, true}, {"PAT", true, true}, {"PRO", true, true}, {"G", true, true}, {"DELETE /", true, true},
-		{"\x16\x03\x01", false, true}, {"P\x00", false, true}, {"get", false, true}, {"\x00", false, true},
+func TestProtocolOf(t *testing.T) {
+	for want, all := range map[protocol][]string{
+		undecided:    {"P", "PR"},
+		protocolGRPC: {"PRI", "PRI * HTTP/2.0", "P\x00", "P\x16", "get", "\x00"},
+		protocolHTTP: {"PO", "PU", "PAT", "PRO", "G", "DELETE /"},
+		protocolTLS:  {"\x16", "\x16\x03\x01"},
 	} {
-		if http, decided := isHTTP1([]byte(c.first)); http != c.http || decided != c.decided {
-			t.Errorf("isHTTP1(%q) = %v, %v; want %v, %v", c.first, http, decided, c.http, c.decided)
+		for _, first := range all {
+			if got := protocolOf([]byte(first)); got != want {
+				t.Errorf("protocolOf(%q) = %d, want %d", first, got, want)
+			}
 		}
 	}
 }
@@ -29,7 +29,7 @@ func TestIsHTTP1(t *testing.T) {
 // startMux runs a mux until the test ends.
 func startMux(t *testing.T, timeout time.Duration) *connMux {
 	t.Helper()
-	m := newConnMux(listen(t), timeout)
+	m := newConnMux(listen(t), newDoorway(nil), timeout)
 	t.Cleanup(func() {
 		_ = m.grpc.Close()
 		m.wait()
@@ -138,7 +138,7 @@ func TestMuxIgnoresClosedConnections(t *testing.T) {
 
 // TestMuxClose: closing one listener ends Accept, and closes connections that were not accepted.
 func TestMuxClose(t *testing.T) {
-	m := newConnMux(listen(t), time.Hour)
+	m := newConnMux(listen(t), newDoorway(nil), time.Hour)
 	silent, unaccepted := dialMux(t, m, ""), dialMux(t, m, "GET /")
 	ended := make(chan error, 1)
 	go func() {
@@ -183,7 +183,7 @@ func (l *failingListener) Accept() (net.Conn, error) {
 }
 
 func TestMuxRetriesAfterTemporaryErrors(t *testing.T) {
-	m := newConnMux(&failingListener{listen(t), 3}, time.Minute)
+	m := newConnMux(&failingListener{listen(t), 3}, newDoorway(nil), time.Minute)
 	for _, l := range []*muxListener{m.grpc, m.http} {
 		if _, err := l.Accept(); !errors.Is(err, errBroken) {
 			t.Errorf("Accept: got %v, want %v", err, errBroken)

@@ -58,6 +58,7 @@ func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) 
 			defer s.web.calls.end()
 			limited.ServeHTTP(w, r)
 		}),
+		ConnContext:       s.door.connContext,
 		ReadHeaderTimeout: httpHeaderTimeout,
 		IdleTimeout:       httpIdleTimeout,
 		MaxHeaderBytes:    httpHeaderBytes,
@@ -85,7 +86,7 @@ func (s *Server) Serve(l net.Listener) error {
 			_ = s.Server.Serve(s.web.inner) // ends with the server
 		}()
 	})
-	sp := newConnMux(l, firstBytesTimeout)
+	sp := newConnMux(l, s.door, firstBytesTimeout)
 	ended := make(chan error, 1)
 	go func() {
 		err := s.web.http.Serve(sp.http)

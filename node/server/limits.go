@@ -18,10 +18,18 @@ const (
 	// undecidedConnections limits the silent connections, some KiB each; further ones are closed.
 	firstBytesTimeout    = 10 * time.Second
 	undecidedConnections = 1 << 14
+	// undecidedPerHost keeps one host from taking all of those.
+	undecidedPerHost = undecidedConnections / 8
+	// refusalTimeout limits the attempt to tell a client of plain HTTP that it needs TLS: one round trip.
+	refusalTimeout = time.Second
+	// ConnectionAge is the age at which a secure node asks a client to send new calls on a new connection. A client that has replaced its certificate
+	// this long before the old one expires loses no call.
+	ConnectionAge = time.Hour
 	// acceptPauseMin and acceptPauseMax limit the pause before accepting connections again after running out of file descriptors, as in net/http.
 	acceptPauseMin = 5 * time.Millisecond
 	acceptPauseMax = time.Second
-	// httpHeaderTimeout and httpHeaderBytes limit the header of an HTTP request. httpIdleTimeout limits the idle time of a connection: longer than
+	// httpHeaderTimeout and httpHeaderBytes limit the header of an HTTP request; the size also that of a gRPC call.
+	// httpIdleTimeout limits the idle time of a connection: longer than
 	// the interval between scrapes or probes.
 	httpHeaderTimeout = 10 * time.Second
 	httpHeaderBytes   = 64 << 10

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/systable"
 )
@@ -29,9 +30,13 @@ func (s *memberService) MemberList(ctx context.Context, req *pb.MemberListReques
 		}
 	}
 	resp := &pb.MemberListResponse{Header: s.cfg.header(ctx, base.KeyspaceDefault)}
+	scheme := "https://"
+	if caller.FromContext(ctx).Kind == caller.Insecure { // etcd's client uses the URLs the way it has connected here
+		scheme = "http://"
+	}
 	for _, n := range nodes {
 		if !liveness.IsFinal(n.State) {
-			resp.Members = append(resp.Members, toMember(n))
+			resp.Members = append(resp.Members, toMember(n, scheme))
 		}
 	}
 	return resp, nil
@@ -40,12 +45,12 @@ func (s *memberService) MemberList(ctx context.Context, req *pb.MemberListReques
 // toMember converts a node record. Every node serves clients, whatever replicas it holds, so none is a learner: clients would skip it. As in etcd, a
 // node that does not serve yet has no name and no client URLs. A node whose address was taken by another one has no URLs until it announces a new
 // address.
-func toMember(n *metapb.NodeRecord) *pb.Member {
+func toMember(n *metapb.NodeRecord, scheme string) *pb.Member {
 	m := &pb.Member{ID: n.NodeId}
 	if n.Address == "" {
 		return m
 	}
-	url := "http://" + n.Address
+	url := scheme + n.Address
 	m.PeerURLs = []string{url}
 	if n.State != metapb.NodeState_NODE_STATE_JOINING {
 		m.Name = cmp.Or(n.Name, base.NodeID(n.NodeId).String())

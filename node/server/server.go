@@ -35,6 +35,7 @@ import (
 type Config struct {
 	Bootstrap Bootstrap
 	Dial      membership.Dialer // connects to other nodes for the cluster status
+	Acceptor  Acceptor          // nil: all callers are insecure
 	Logger    *slog.Logger
 	// Bound maps listener ports to the keyspace of clients that name none.
 	Bound map[int]string
@@ -43,6 +44,7 @@ type Config struct {
 	MaxTxnOps       int           // of a transaction
 	RequestTimeout  time.Duration // limits every client request
 	StatusTimeout   time.Duration // of a node's response to a status request
+	ConnectionAge   time.Duration // after which a client is asked to reconnect; 0: never
 }
 
 // EnsureDefaults sets fields that are zero.
@@ -83,6 +85,7 @@ type Server struct {
 
 	traffic traffic
 	web     web
+	door    doorway
 	streams sync.WaitGroup // handlers of streams that have no natural end
 	ending  chan struct{}  // closed to end those streams
 	once    sync.Once
@@ -100,12 +103,14 @@ func NewServer(cfg Config) (*Server, error) {
 		return nil, fmt.Errorf("server: %w", err)
 	}
 	s := &Server{cfg: &services{Config: cfg, provided: make(chan struct{})}, late: make(map[string]*lateService), health: health.NewServer(), calls: newCalls(),
-		ending: make(chan struct{})}
+		ending: make(chan struct{}), door: newDoorway(cfg.Acceptor)}
 	s.plans.New = func() any { return newPlan(&s.last) }
 	// A frame between nodes may be larger than a client's request. The handler limits the latter, so that the client gets etcd's error.
 	maxRecv := max(cfg.MaxRequestBytes, base.MaxFrameBytes) + transport.RequestOverheadBytes
 	// gRPC's stream workers (2, 16, 64 of them) made no difference in BenchmarkPut with 256 clients, so they are off.
 	s.Server = grpc.NewServer(
+		grpc.Creds(s.door),
+		grpc.MaxHeaderListSize(httpHeaderBytes),
 		grpc.MaxRecvMsgSize(maxRecv),
 		grpc.WaitForHandlers(true), // no handler uses the node after a stop
 		grpc.MaxConcurrentStreams(serverStreams),
@@ -114,7 +119,7 @@ func NewServer(cfg Config) (*Server, error) {
 		grpc.InitialWindowSize(base.ServerWindowBytes),
 		grpc.InitialConnWindowSize(base.ServerWindowBytes),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: clientKeepAliveMin}),
-		grpc.KeepaliveParams(keepalive.ServerParameters{Time: clientKeepAliveEvery, Timeout: clientKeepAliveWait}),
+		grpc.KeepaliveParams(keepalive.ServerParameters{Time: clientKeepAliveEvery, Timeout: clientKeepAliveWait, MaxConnectionAge: cfg.ConnectionAge}),
 		grpc.ForceServerCodecV2(newCodec(&s.traffic)),
 		grpc.UnaryInterceptor(s.unary),
 		grpc.StreamInterceptor(s.stream),

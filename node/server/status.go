@@ -118,7 +118,7 @@ func merge(cluster uint64, answers []answer) *clusterpb.StatusResponse {
 	resp := &clusterpb.StatusResponse{ClusterId: cluster}
 	reports := make(map[base.RangeID][]replicaReport)
 	for _, a := range answers {
-		e := &clusterpb.NodeEntry{Node: a.record, Reachable: a.err == nil, Supports: a.status.GetSupports()}
+		e := &clusterpb.NodeEntry{Node: a.record, Reachable: a.err == nil, Supports: a.status.GetSupports(), Security: a.status.GetSecurity()}
 		if a.err != nil {
 			e.Error = status.Convert(a.err).Message()
 		}

@@ -1,0 +1,74 @@
+package client
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"sync/atomic"
+
+	"google.golang.org/grpc/credentials"
+)
+
+// The files that cairn user add and cairn cert create write to a directory, all in PEM.
+const (
+	CAFile   = "ca.crt"
+	CertFile = "client.crt"
+	KeyFile  = "client.key"
+)
+
+// LoadTLS reads the files in a directory, for example for etcd's client. Without CertFile the client has no certificate.
+func LoadTLS(dir string) (*tls.Config, error) {
+	roots, err := os.ReadFile(filepath.Join(dir, CAFile))
+	if err != nil {
+		return nil, err
+	}
+	cfg := &tls.Config{RootCAs: x509.NewCertPool()}
+	if !cfg.RootCAs.AppendCertsFromPEM(roots) {
+		return nil, fmt.Errorf("%s has no certificate in PEM", filepath.Join(dir, CAFile))
+	}
+	if _, err := os.Stat(filepath.Join(dir, CertFile)); errors.Is(err, fs.ErrNotExist) {
+		return cfg, nil
+	}
+	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, CertFile), filepath.Join(dir, KeyFile))
+	if err != nil {
+		return nil, fmt.Errorf("client certificate in %s: %w", dir, err)
+	}
+	// Unlike Certificates, this also shows a certificate of the wrong CA, so the node can log why it refuses the client.
+	cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
+	return cfg, nil
+}
+
+// LoadCredentials is like LoadTLS, for Config.Credentials. Each new connection reads the files again, so they can be replaced while the client runs. While
+// they are invalid, the previous ones are used.
+func LoadCredentials(dir string) (credentials.TransportCredentials, error) {
+	cfg, err := LoadTLS(dir)
+	if err != nil {
+		return nil, err
+	}
+	r := &reloading{TransportCredentials: credentials.NewTLS(cfg), dir: dir}
+	r.latest.Store(cfg)
+	return r, nil
+}
+
+type reloading struct {
+	credentials.TransportCredentials
+	dir    string
+	latest atomic.Pointer[tls.Config]
+}
+
+// ClientHandshake implements credentials.TransportCredentials.
+func (r *reloading) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	if cfg, err := LoadTLS(r.dir); err == nil {
+		r.latest.Store(cfg)
+	}
+	return credentials.NewTLS(r.latest.Load()).ClientHandshake(ctx, authority, raw)
+}
+
+// Clone implements credentials.TransportCredentials.
+func (r *reloading) Clone() credentials.TransportCredentials { return r }

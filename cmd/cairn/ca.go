@@ -1,0 +1,187 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/node/pki"
+)
+
+func newCA(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "ca",
+		Short: "Show, create and rotate the cluster's certificate authority",
+		Long:  `Show, create and rotate the certificate authority (CA) that signs the certificates of the cluster's nodes and users.`,
+	}
+	c.AddCommand(newCAStatus(e), newCAExport(e), newCAInit(e), newCARotate(e))
+	return c
+}
+
+// caView is the output of cairn ca status. Scripts rely on its JSON: fields may only be added.
+type caView struct {
+	Authorities []authorityView       `json:"authorities"`
+	Nodes       []nodeCertificateView `json:"nodes"`
+}
+
+type authorityView struct {
+	Number       uint32 `json:"number"`
+	TrustedUntil string `json:"trusted_until,omitempty"` // empty for the one that signs
+	Certificate  string `json:"certificate"`             // PEM
+}
+
+type nodeCertificateView struct {
+	Node      uint64 `json:"node"`
+	Authority uint32 `json:"authority,omitempty"`
+	Expires   string `json:"expires,omitempty"`
+	HoldsKey  bool   `json:"holds_key"`
+	Problem   string `json:"problem,omitempty"`
+}
+
+func toCAView(resp *trustpb.GetAuthorityResponse) (v caView) {
+	for i, a := range resp.Authorities {
+		av := authorityView{Number: a.Number, Certificate: string(pki.EncodeCertificates(a.Certificate))}
+		if i < len(resp.Authorities)-1 {
+			av.TrustedUntil = expiry(a.NeededUntilUnixMicros)
+		}
+		v.Authorities = append(v.Authorities, av)
+	}
+	for _, n := range resp.Nodes {
+		nv := nodeCertificateView{Node: n.NodeId, Authority: n.Authority, HoldsKey: slices.Contains(resp.KeyHolders, n.NodeId), Problem: n.Error}
+		if n.Error == "" {
+			nv.Expires = expiry(n.ExpiresUnixMicros)
+		}
+		v.Nodes = append(v.Nodes, nv)
+	}
+	return v
+}
+
+func newCAStatus(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "status",
+		Short: "Show the trusted CAs, and the certificates of the nodes",
+		Long: `Show the trusted CAs, and the certificates of the nodes. cairn cert ls shows those of the users.
+
+  HOLDS KEY  the node can sign certificates, so its disk contains the CA's key`,
+		Example: `  cairn ca status`,
+		Args:    cobra.NoArgs,
+	}
+	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.GetAuthority(ctx, &trustpb.GetAuthorityRequest{})
+		if err != nil {
+			return err
+		}
+		v, rows := toCAView(resp), [][]string{{"CA", "STATE"}}
+		for _, a := range v.Authorities {
+			state := "signs"
+			if a.TrustedUntil != "" {
+				state = "trusted until " + a.TrustedUntil
+			}
+			rows = append(rows, []string{strconv.Itoa(int(a.Number)), state})
+		}
+		rows = append(rows, nil, []string{"NODE", "CA", "HOLDS KEY", "EXPIRES"})
+		for _, n := range v.Nodes {
+			row := []string{out.nodes.name(n.Node), strconv.Itoa(int(n.Authority)), "no", n.Expires}
+			if n.HoldsKey {
+				row[2] = "yes"
+			}
+			if n.Problem != "" {
+				row[1], row[3] = "?", "unknown: "+n.Problem
+			}
+			rows = append(rows, row)
+		}
+		return out.rows(v, rows)
+	})
+	return c
+}
+
+func newCAExport(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:     "export",
+		Short:   "Print the certificates of the trusted CAs",
+		Long:    `Print the certificates of the trusted CAs in PEM. Clients that log in with a password need nothing else to verify the nodes.`,
+		Example: `  cairn ca export > ca.crt`,
+		Args:    cobra.NoArgs,
+	}
+	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.GetAuthority(ctx, &trustpb.GetAuthorityRequest{})
+		if err != nil {
+			return err
+		}
+		var all strings.Builder
+		views := toCAView(resp).Authorities
+		for _, a := range views {
+			all.WriteString(a.Certificate)
+		}
+		return out.value(views, "%s", all.String())
+	})
+	return c
+}
+
+func newCAInit(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "init",
+		Short: "Start securing an insecure cluster",
+		Long: `Start securing an insecure cluster, while its clients continue. All nodes must be running. If the command is interrupted, run it again.
+
+  1. cairn ca init. Every node gets a certificate, and accepts TLS besides plain connections.
+  2. Give each client a certificate with cairn user add, an admin among them, and move the clients to TLS.
+  3. Restart the nodes one by one without --insecure. Each then refuses plain connections.
+
+If step 2 may take long, first add --insecure to nodes that run without it, or an unplanned restart takes step 3 for that node.
+Until step 3 is complete, anyone who can reach a node can also issue certificates and tokens: check cairn cert ls and cairn token ls afterwards.`,
+		Example: `  cairn ca init --host db1:7400`,
+		Args:    cobra.NoArgs,
+	}
+	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.InitAuthority(ctx, &trustpb.InitAuthorityRequest{})
+		if err != nil {
+			return err
+		}
+		return out.value(map[string]int{"nodes": len(resp.Nodes)},
+			"the cluster has a CA, and certificates for %s\nnext: move the clients to TLS (cairn user add), then restart each node without --insecure\n",
+			plural(len(resp.Nodes), "node", "nodes"))
+	})
+	return c
+}
+
+func newCARotate(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "rotate",
+		Short: "Replace the CA",
+		Long: `Replace the CA. No node restarts, and no client notices. The previous CA stays trusted until the last client certificate that it signed expires,
+and for at least 30 days. Until then, give each client new files (cairn cert create, cairn ca export).
+
+With --now, all previous CAs, their client certificates, and all join tokens end at once. Use it if the CA's key may be stolen, and run it on a
+node's machine: your own certificate ends, too.`,
+		Example: `  cairn ca rotate
+  cairn ca rotate --now --host /var/lib/cairn`,
+		Args: cobra.NoArgs,
+	}
+	now := c.Flags().Bool("now", false, "distrust the previous CAs at once; every client needs new files")
+	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.RotateAuthority(ctx, &trustpb.RotateAuthorityRequest{Now: *now})
+		if err != nil {
+			return err
+		}
+		behind, note := out.nodesBehind(resp.Nodes)
+		return out.value(map[string]any{"authority": resp.Authority, "nodes_behind": behind}, "CA %d signs from now on\n%s", resp.Authority, note)
+	})
+	return c
+}
+
+// nodesBehind returns the nodes that have not confirmed a change, and a line about each.
+func (p printer) nodesBehind(nodes []*trustpb.NodeCertificate) (ids []uint64, note string) {
+	ids = []uint64{}
+	for _, n := range nodes {
+		if n.Error != "" {
+			ids, note = append(ids, n.NodeId), note+fmt.Sprintf("%s applies this when it reaches the cluster again: %s\n", p.nodes.name(n.NodeId), n.Error)
+		}
+	}
+	return ids, note
+}

@@ -1,0 +1,174 @@
+package main
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/google/renameio/v2"
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/trust"
+)
+
+func newCert(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "cert",
+		Short: "Create, list and revoke client certificates",
+		Long: `Create, list and revoke client certificates. A certificate proves the name of a user, whose roles decide what it may do. cairn user add creates
+a user together with its first certificate.`,
+	}
+	c.AddCommand(newCertCreate(e), newCertLs(e), newCertRevoke(e))
+	return c
+}
+
+func newCertCreate(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "create USER",
+		Short: "Create or renew the certificate of a user",
+		Long: `Create a key and a certificate for a user, and write them to a directory, replacing earlier files:
+
+  ca.crt, client.crt, client.key  for any TLS client
+  env                             sets the variables of cairn and etcdctl in a shell; the directory may be moved
+
+The key never leaves this machine. The user's earlier certificates stay valid.`,
+		Example: `  cairn cert create app --out app
+  . app/env && etcdctl get greeting`,
+		Args: cobra.ExactArgs(1),
+	}
+	dir := c.Flags().String("out", "", "write the files to `DIR` (required)")
+	ttl := c.Flags().Duration("ttl", trust.UserLifetime, "the certificate expires after `DURATION`")
+	_ = c.MarkFlagRequired("out") // the flag was just defined
+	c.ValidArgsFunction = completeCertificates(e, func(c *trustpb.CertificateRecord) string { return c.User })
+	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+		record, err := issueCertificate(ctx, conn, args[0], *dir, *ttl)
+		if err != nil {
+			return err
+		}
+		return out.certificates([]*trustpb.CertificateRecord{record})
+	})
+	return c
+}
+
+// issueCertificate creates a key, has the cluster sign it for a user, and writes a client's files to dir. A ttl of 0 is the default.
+func issueCertificate(ctx context.Context, conn *grpc.ClientConn, user, dir string, ttl time.Duration) (*trustpb.CertificateRecord, error) {
+	key, err := pki.NewKey()
+	if err != nil {
+		return nil, err
+	}
+	public, err := x509.MarshalPKIXPublicKey(key.Public())
+	if err != nil {
+		return nil, err
+	}
+	private, err := pki.EncodeKey(key)
+	if err != nil {
+		return nil, err
+	}
+	if dir, err = filepath.Abs(dir); err != nil {
+		return nil, err
+	}
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return nil, err
+	}
+	resp, err := trustpb.NewTrustClient(conn).IssueCertificate(ctx, &trustpb.IssueCertificateRequest{User: user, PublicKey: public, TtlMicros: ttl.Microseconds()})
+	if err != nil {
+		return nil, err
+	}
+	for name, data := range map[string][]byte{
+		client.CAFile: pki.EncodeCertificates(resp.Authorities...), client.CertFile: pki.EncodeCertificates(resp.Chain...), client.KeyFile: private,
+		"env": envFile(dir, resp.Addresses),
+	} {
+		if err := renameio.WriteFile(filepath.Join(dir, name), data, 0o600, renameio.WithTempDir(dir), renameio.WithStaticPermissions(0o600)); err != nil {
+			return nil, err
+		}
+	}
+	return resp.Record, nil
+}
+
+// envFile returns a script that sets the variables of cairn and etcdctl. In bash and zsh it finds its own directory; other shells use dir.
+func envFile(dir string, addresses []string) []byte {
+	quote := func(s string) string { return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'" }
+	first, _, _ := strings.Cut(strings.Join(addresses, ","), ",")
+	return fmt.Appendf(nil, `export %[1]s=%[2]s
+if [ -n "${BASH_VERSION-}${ZSH_VERSION-}" ]; then %[1]s=$(CDPATH= cd -- "$(dirname -- "${BASH_SOURCE:-$0}")" && pwd); fi
+export %[3]s=%[4]s
+export ETCDCTL_ENDPOINTS=%[5]s
+export ETCDCTL_CACERT="$%[1]s/%[6]s" ETCDCTL_CERT="$%[1]s/%[7]s" ETCDCTL_KEY="$%[1]s/%[8]s"
+`, certsEnv, quote(dir), hostEnv, quote(first), quote("https://"+strings.Join(addresses, ",https://")), client.CAFile, client.CertFile, client.KeyFile)
+}
+
+func newCertLs(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use: "ls", Aliases: []string{"list"},
+		Short: "List the valid client certificates",
+		Example: `  cairn cert ls
+  cairn cert ls -o json | jq 'sort_by(.expires)[0]'`,
+		Args: cobra.NoArgs,
+	}
+	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.ListCertificates(ctx, &trustpb.ListCertificatesRequest{})
+		if err != nil {
+			return err
+		}
+		return out.certificates(resp.Certificates)
+	})
+	return c
+}
+
+func newCertRevoke(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "revoke SERIAL",
+		Short: "Revoke a client certificate",
+		Long: `Revoke a client certificate of the cluster's CA, and close its connections. The user and its other certificates stay. To end a certificate of
+--client-ca, remove its user.`,
+		Example: `  cairn cert revoke 3c9e0d4f5b1a27e86d0c4b7a91f2e3d5c6b7a890`,
+		Args:    cobra.ExactArgs(1),
+	}
+	c.ValidArgsFunction = completeCertificates(e, func(c *trustpb.CertificateRecord) string { return c.Serial + "\t" + c.User })
+	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, args []string, out printer) error {
+		serial := strings.TrimLeft(strings.ToLower(strings.ReplaceAll(args[0], ":", "")), "0") // also as OpenSSL prints it
+		resp, err := cl.RevokeCertificates(ctx, &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_Serial{Serial: serial}})
+		if err != nil {
+			return err
+		}
+		behind, note := out.nodesBehind(resp.Nodes)
+		return out.value(map[string]any{"revoked": serial, "nodes_behind": behind}, "revoked certificate %s of user %s\n%s", serial, resp.Revoked[0].User, note)
+	})
+	return c
+}
+
+func completeCertificates(e env, value func(*trustpb.CertificateRecord) string) cobra.CompletionFunc {
+	return connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (values []string, err error) {
+		resp, err := trustpb.NewTrustClient(conn).ListCertificates(ctx, &trustpb.ListCertificatesRequest{})
+		for _, c := range resp.GetCertificates() {
+			values = append(values, value(c))
+		}
+		return values, err
+	})
+}
+
+// certificateView is the output for a client certificate. Scripts rely on its JSON: fields may only be added.
+type certificateView struct {
+	User      string `json:"user"`
+	Serial    string `json:"serial"`
+	Authority uint32 `json:"authority"`
+	Expires   string `json:"expires"`
+}
+
+func (p printer) certificates(records []*trustpb.CertificateRecord) error {
+	views, rows := []certificateView{}, [][]string{{"USER", "SERIAL", "CA", "EXPIRES"}}
+	for _, r := range records {
+		v := certificateView{r.User, r.Serial, r.Authority, expiry(r.ExpiresUnixMicros)}
+		views, rows = append(views, v), append(rows, []string{v.User, v.Serial, strconv.Itoa(int(v.Authority)), v.Expires})
+	}
+	return p.rows(views, rows)
+}

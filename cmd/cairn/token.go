@@ -1,0 +1,154 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/node"
+	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/trust"
+)
+
+// tokenEnv holds the join token of cairn start. A flag would show it to every user of the machine.
+const tokenEnv = "CAIRN_TOKEN"
+
+func newToken(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "token",
+		Short: "Create, list and revoke join tokens",
+		Long: `Create, list and revoke join tokens. A token lets new nodes join a secure cluster, and lets them verify it. A node can do everything, so keep
+tokens secret. A token ends when it expires, when it is revoked, and when any node is removed.`,
+	}
+	c.AddCommand(newTokenCreate(e), newTokenLs(e), newTokenRevoke(e))
+	return c
+}
+
+// runWithTrust is like runWithClient, for the service Trust.
+func runWithTrust(c *cobra.Command, e env, f func(ctx context.Context, cl trustpb.TrustClient, args []string, out printer) error) {
+	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+		return f(ctx, trustpb.NewTrustClient(conn), args, out)
+	})
+}
+
+func newTokenCreate(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "create",
+		Short: "Create a join token",
+		Long: `Create a join token and print it. It cannot be shown again.
+
+With --bootstrap, the command needs no cluster: start all nodes of a new one with the token. It then admits the nodes of --bootstrap-expect or
+--join, for one hour from the creation of the cluster.`,
+		Example: `  cairn token create --ttl 10m --uses 1
+  export CAIRN_TOKEN=$(cairn token create --bootstrap)`,
+		Args: cobra.NoArgs,
+	}
+	ttl := c.Flags().Duration("ttl", trust.TokenLifetime, "the token expires after `DURATION`")
+	uses := c.Flags().Uint32("uses", trust.TokenUses, "admit at most `N` nodes")
+	bootstrap := c.Flags().Bool("bootstrap", false, "create the token of a cluster that does not exist yet")
+	c.MarkFlagsMutuallyExclusive("bootstrap", "ttl")
+	c.MarkFlagsMutuallyExclusive("bootstrap", "uses")
+	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.CreateToken(ctx, &trustpb.CreateTokenRequest{TtlMicros: ttl.Microseconds(), Uses: *uses})
+		if err != nil {
+			return err
+		}
+		v := toTokenView(resp.Record)
+		v.Token = resp.Token
+		return out.value(v, "%s\n", v.Token)
+	})
+	onCluster := c.RunE
+	c.RunE = func(c *cobra.Command, args []string) error {
+		if *ttl <= 0 || *uses == 0 {
+			return &usageError{[]error{fmt.Errorf("--ttl %s and --uses %d must be positive", *ttl, *uses)}}
+		}
+		if !*bootstrap {
+			return onCluster(c, args)
+		}
+		out, err := (&outputFlag{c.Flag("output").Value.String()}).printer(e)
+		if err != nil {
+			return err
+		}
+		t := pki.NewToken()
+		return out.value(map[string]string{"id": t.ID, "token": t.Text()}, "%s\n", t.Text())
+	}
+	return c
+}
+
+func newTokenLs(e env) *cobra.Command {
+	c := &cobra.Command{Use: "ls", Aliases: []string{"list"}, Short: "List the open join tokens", Example: `  cairn token ls`, Args: cobra.NoArgs}
+	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, _ []string, out printer) error {
+		resp, err := cl.ListTokens(ctx, &trustpb.ListTokensRequest{})
+		if err != nil {
+			return err
+		}
+		views, rows := []tokenView{}, [][]string{{"ID", "USED", "EXPIRES"}}
+		for _, t := range resp.Tokens {
+			v := toTokenView(t)
+			views, rows = append(views, v), append(rows, []string{v.ID, fmt.Sprintf("%d of %d", v.Used, v.Uses), v.Expires})
+		}
+		return out.rows(views, rows)
+	})
+	return c
+}
+
+func newTokenRevoke(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use: "revoke ID", Short: "Revoke a join token", Long: "Revoke a join token. Nodes that have joined with it stay members.",
+		Example: `  cairn token revoke 5f0c19ab`, Args: cobra.ExactArgs(1),
+	}
+	c.ValidArgsFunction = connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (ids []string, err error) {
+		resp, err := trustpb.NewTrustClient(conn).ListTokens(ctx, &trustpb.ListTokensRequest{})
+		for _, t := range resp.GetTokens() {
+			ids = append(ids, t.Id+"\texpires "+expiry(t.ExpiresUnixMicros))
+		}
+		return ids, err
+	})
+	runWithTrust(c, e, func(ctx context.Context, cl trustpb.TrustClient, args []string, out printer) error {
+		id := args[0]
+		if t, err := pki.ParseToken(id); err == nil {
+			id = t.ID
+		}
+		if _, err := cl.RevokeToken(ctx, &trustpb.RevokeTokenRequest{Id: id}); err != nil {
+			return err
+		}
+		return out.value(map[string]string{"revoked": id}, "revoked token %s\n", id)
+	})
+	return c
+}
+
+// tokenView is the output for a token. Scripts rely on its JSON: fields may only be added.
+type tokenView struct {
+	ID      string `json:"id"`
+	Token   string `json:"token,omitempty"` // only when it is created
+	Uses    uint32 `json:"uses"`
+	Used    int    `json:"used"`
+	Expires string `json:"expires"`
+}
+
+func toTokenView(t *trustpb.TokenRecord) tokenView {
+	return tokenView{ID: t.Id, Uses: t.Uses, Used: len(t.UsedBy), Expires: expiry(t.ExpiresUnixMicros)}
+}
+
+func expiry(unixMicros int64) string { return time.UnixMicro(unixMicros).UTC().Format(time.RFC3339) }
+
+// showFirstToken tells the operator of a node that has just created a secure cluster how to add nodes. Only a terminal gets the token itself.
+func showFirstToken(e env, cfg *node.Config) {
+	path := filepath.Join(cfg.StoreDir, trust.TokenFile)
+	info, err := os.Stat(path)
+	if err != nil || time.Since(info.ModTime()) > trust.TokenLifetime {
+		return
+	}
+	cfg.Logger.Info("other nodes can join with the token in this file", "file", path, "until", info.ModTime().Add(trust.TokenLifetime))
+	if token, err := os.ReadFile(path); err == nil && isTerminal(e.out) {
+		fmt.Fprintf(e.out, "\nTo add a node, run on its machine:\n\n  %s=%s \\\n    cairn start --store %s --advertise HOST:PORT --join %s\n\n",
+			tokenEnv, strings.TrimSpace(string(token)), cfg.StoreDir, cfg.Advertise)
+	}
+}

@@ -1,0 +1,88 @@
+// Package pki creates and checks keys, certificates and join tokens. It holds no state and does no I/O; package trust decides when to use it.
+//
+// A node's certificate is valid for servers only, and a user's for clients only, so neither can pass for the other. All keys are ECDSA P-256, which
+// every TLS library supports. Certificates and public keys are passed in DER.
+package pki
+
+import (
+	"crypto"
+	"crypto/ecdh"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/hpke"
+	"crypto/rand"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"errors"
+	"fmt"
+	"time"
+)
+
+// Authority is a certificate authority with its private key.
+type Authority struct {
+	Certificate *x509.Certificate
+	key         *ecdsa.PrivateKey
+}
+
+// NewKey returns a new private key.
+func NewKey() (*ecdsa.PrivateKey, error) { return ecdsa.GenerateKey(elliptic.P256(), rand.Reader) }
+
+// NewAuthority returns a new CA of a cluster. The number is part of its name, because OpenSSL takes a certificate that one CA signs for another
+// of the same name for a self-signed one.
+func NewAuthority(cluster uint64, number uint32, now time.Time) (*Authority, error) {
+	key, err := NewKey()
+	if err != nil {
+		return nil, err
+	}
+	template := &x509.Certificate{
+		Subject:   pkix.Name{CommonName: fmt.Sprintf("Cairn cluster %x CA %d", cluster, number)},
+		NotBefore: now.Add(-backdate), NotAfter: now.Add(AuthorityLifetime),
+		KeyUsage: x509.KeyUsageCertSign, IsCA: true, BasicConstraintsValid: true,
+	}
+	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
+	if err != nil {
+		return nil, err
+	}
+	certificate, err := x509.ParseCertificate(der)
+	return &Authority{certificate, key}, err
+}
+
+// CrossSign returns a certificate with the name and key of next, signed by a. With it, a peer that trusts only a accepts the certificates of next.
+func (a *Authority) CrossSign(next *Authority) ([]byte, error) {
+	template := *next.Certificate
+	template.SerialNumber = nil
+	return x509.CreateCertificate(rand.Reader, &template, a.Certificate, next.key.Public(), a.key)
+}
+
+// Sign signs a template of NodeTemplate or UserTemplate.
+func (a *Authority) Sign(template *x509.Certificate, key crypto.PublicKey) ([]byte, error) {
+	return x509.CreateCertificate(rand.Reader, template, a.Certificate, key, a.key)
+}
+
+// Seal encrypts the CA's private key for the owner of a public X25519 key.
+func (a *Authority) Seal(sealKey []byte) ([]byte, error) {
+	to, err := hpke.DHKEM(ecdh.X25519()).NewPublicKey(sealKey)
+	if err != nil {
+		return nil, err
+	}
+	key, err := a.key.Bytes()
+	if err != nil {
+		return nil, err
+	}
+	return hpke.Seal(to, hpke.HKDFSHA256(), hpke.AES256GCM(), a.Certificate.Raw, key)
+}
+
+// Unseal returns the CA with the given certificate, whose key was sealed for sealKey.
+func Unseal(certificate, sealed []byte, sealKey *ecdh.PrivateKey) (*Authority, error) {
+	own, err := hpke.NewDHKEMPrivateKey(sealKey)
+	if err != nil {
+		return nil, err
+	}
+	raw, err := hpke.Open(own, hpke.HKDFSHA256(), hpke.AES256GCM(), certificate, sealed)
+	if err != nil {
+		return nil, fmt.Errorf("cannot decrypt the CA's key: %w", err)
+	}
+	key, errKey := ecdsa.ParseRawPrivateKey(elliptic.P256(), raw)
+	parsed, err := x509.ParseCertificate(certificate)
+	return &Authority{parsed, key}, errors.Join(errKey, err)
+}

@@ -1,0 +1,161 @@
+package node
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/server"
+	"github.com/cairndb/cairn/node/trust"
+)
+
+// exposed reports whether other machines can reach the node.
+func (c *Config) exposed() bool {
+	addresses := []string{c.Listen, c.Advertise}
+	for _, a := range c.ListenKeyspace {
+		addresses = append(addresses, a)
+	}
+	return slices.ContainsFunc(addresses, func(a string) bool { return !membership.IsLoopback(a) })
+}
+
+// others returns the number of elements of Join besides this node.
+func (c *Config) others() int {
+	return len(slices.DeleteFunc(slices.Clone(c.Join), func(a string) bool { return a == c.Advertise }))
+}
+
+// openCredentials opens the node's credentials, and its admin socket if it is secure.
+func (n *Node) openCredentials() (err error) {
+	cfg, known := &n.cfg, n.registry.Record(n.disk.Node()) // a restored store has an identity, but no record
+	isNew := n.disk.Node() == 0 || len(n.registry.Nodes()) == 0
+	if n.disk.Node() == 0 && cfg.Security.WantsTLS(cfg.exposed()) && cfg.Security.Token == "" && cfg.others() > 0 {
+		return &membership.Refused{Reason: "--join needs a join token: set CAIRN_TOKEN to the output of cairn token create (for a new cluster, of " +
+			"cairn token create --bootstrap), or use --insecure for a cluster without TLS"}
+	}
+	host, _, _ := net.SplitHostPort(cfg.Advertise) // validated
+	n.creds, err = trust.Open(trust.Config{
+		Options: cfg.Security, StoreDir: cfg.StoreDir, Host: host, Exposed: cfg.exposed(), New: isNew, Identity: n.disk.Identity, Registry: n.registry,
+		OnRemoved: n.onRemoved, Now: func() time.Time { return time.UnixMicro(n.faults.unixMicros()) }, Logger: cfg.Logger,
+	})
+	if err != nil {
+		return err
+	}
+	n.registry.OnChange(n.creds.OnNodesChanged)
+	if n.creds.Security() == clusterpb.Security_SECURITY_INSECURE {
+		const remedy = "secure the cluster with cairn ca init, then restart each node without --insecure"
+		wasPrivate := known != nil && membership.IsLoopback(known.Address) && !membership.IsLoopback(cfg.Advertise)
+		if !cfg.Security.Insecure && (wasPrivate || cfg.Security.Secure) {
+			return &membership.Refused{Reason: "this store belongs to an insecure cluster: start the node with --insecure; then " + remedy}
+		}
+		cfg.Logger.Warn("insecure: anyone who can reach this node can read and change everything", "remedy", remedy)
+	} else if cfg.Security.Secure && !n.creds.Secure() {
+		return &membership.Refused{Reason: "--secure: this store belongs to an insecure cluster: start the node without it, and run cairn ca init"}
+	}
+	if !n.creds.Secure() {
+		return nil
+	}
+	// `sys` holds the secrets of open tokens.
+	if err := os.Chmod(cfg.StoreDir, 0o700); err != nil {
+		cfg.Logger.Warn("cannot make the store directory private", "error", err)
+	}
+	n.adminListener, err = listenAdmin(cfg.StoreDir)
+	return err
+}
+
+func (n *Node) dialMembers() membership.Dialer { return membership.DialerWith(n.creds.ToMembers()) }
+
+// connectionAge returns server.Config.ConnectionAge. Connections without certificates need no limit.
+func (n *Node) connectionAge() time.Duration {
+	if n.creds.Secure() {
+		return min(server.ConnectionAge, n.cfg.Security.Lifetime/2)
+	}
+	return 0
+}
+
+// onRemoved stops a node that the others refuse because it was removed.
+func (n *Node) onRemoved(own *metapb.NodeRecord) {
+	if m := n.member.Load(); m != nil {
+		m.members.LearnRecords(own)
+	}
+}
+
+// Credentials returns gRPC credentials with which this process connects to the cluster as this node, with all rights. They are plain in an insecure
+// cluster. Start must have succeeded.
+func (n *Node) Credentials() credentials.TransportCredentials { return n.creds.ToMembers() }
+
+// AdminSocket is the Unix socket in the store directory of a secure node. Its callers are admins; only the node's user and root can connect.
+const AdminSocket = "admin.sock"
+
+// listenAdmin opens the admin socket. The caller has locked the store, so an existing socket is left over from a crash.
+func listenAdmin(storeDir string) (l net.Listener, err error) {
+	path := filepath.Join(storeDir, AdminSocket)
+	if err := os.Remove(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, err
+	}
+	err = withSocketPath(storeDir, func(short string) error {
+		l, err = net.Listen("unix", short)
+		return err
+	})
+	if err != nil {
+		return nil, fmt.Errorf("cannot listen on %s: %w", path, err)
+	}
+	l.(*net.UnixListener).SetUnlinkOnClose(false) // the short path is no longer valid
+	if err := os.Chmod(path, 0o600); err != nil {
+		return nil, errors.Join(err, l.Close())
+	}
+	return l, nil
+}
+
+// DialAdmin returns a connection to the admin socket of the node that runs on a store directory. It connects with the first call.
+func DialAdmin(storeDir string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
+	return membership.DialWith("passthrough:///localhost", append(opts, grpc.WithContextDialer(func(ctx context.Context, _ string) (c net.Conn, err error) {
+		err = withSocketPath(storeDir, func(short string) error {
+			c, err = (&net.Dialer{}).DialContext(ctx, "unix", short)
+			return err
+		})
+		return c, err
+	}))...)
+}
+
+// withSocketPath calls use with a path of the admin socket. If that is too long for a socket's address, the path leads through a file descriptor, which
+// works on Linux.
+func withSocketPath(storeDir string, use func(string) error) error {
+	if path := filepath.Join(storeDir, AdminSocket); len(path) <= socketPathBytes {
+		return use(path)
+	}
+	dir, err := os.Open(storeDir)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	return use(fmt.Sprintf("/proc/self/fd/%d/%s", dir.Fd(), AdminSocket))
+}
+
+// tokenMembers implements server.Members. It admits only nodes whose token has a use left.
+type tokenMembers struct {
+	*membership.Members
+	authority *trust.Authority
+}
+
+// Join implements server.Members.
+func (m tokenMembers) Join(ctx context.Context, req *clusterpb.JoinRequest) (*clusterpb.JoinResponse, error) {
+	err := m.authority.Admit(ctx, req.Node)
+	if refused := (*base.Refused)(nil); errors.As(err, &refused) {
+		return nil, &membership.Refused{Reason: refused.Error()}
+	} else if err != nil {
+		return nil, err
+	}
+	return m.Members.Join(ctx, req)
+}

@@ -1,0 +1,127 @@
+package server
+
+import (
+	"context"
+	"crypto/tls"
+	"fmt"
+	"io"
+	"net"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/peer"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/caller"
+)
+
+// This file finds out who is at the other end of a connection, and passes that to the gRPC and HTTP servers.
+
+// Acceptor verifies the callers of new TCP connections. trust.Credentials implements it.
+type Acceptor interface {
+	AcceptPlain(net.Conn) error
+	AcceptTLS(context.Context, net.Conn) (*tls.Conn, caller.Caller, error)
+	Security() clusterpb.Security
+}
+
+// accepted is a connection whose caller is known. It implements credentials.AuthInfo.
+type accepted struct {
+	conn   net.Conn // for reading and writing
+	caller caller.Caller
+}
+
+// AuthType implements credentials.AuthInfo.
+func (*accepted) AuthType() string { return "cairn" }
+
+// callerOf returns the caller of a gRPC request.
+func callerOf(ctx context.Context) caller.Caller {
+	if p, ok := peer.FromContext(ctx); ok {
+		if a, ok := p.AuthInfo.(*accepted); ok {
+			return a.caller
+		}
+	}
+	return caller.Caller{}
+}
+
+// doorway holds accepted connections until their server takes them. It implements the server side of credentials.TransportCredentials, so that gRPC
+// gets the socket itself and can set its options.
+type doorway struct {
+	credentials.TransportCredentials
+	acceptor Acceptor // nil: all connections are plain
+	waiting  *sync.Map
+}
+
+func newDoorway(a Acceptor) doorway { return doorway{insecure.NewCredentials(), a, new(sync.Map)} }
+
+// accept verifies the caller of a connection that starts with the given protocol. It returns what to hand to a server, and the protocol for choosing that.
+func (d doorway) accept(ctx context.Context, raw net.Conn, first protocol) (handed net.Conn, _ protocol, err error) {
+	a := &accepted{raw, caller.Caller{Kind: caller.Insecure, Address: raw.RemoteAddr().String()}}
+	handed = raw
+	_, local := raw.(*net.UnixConn)
+	switch {
+	case local: // the permissions of the socket's file have admitted it
+		a.caller = caller.Caller{Kind: caller.LocalAdmin}
+	case d.acceptor == nil:
+	case first == protocolTLS:
+		var conn *tls.Conn
+		if conn, a.caller, err = d.acceptor.AcceptTLS(ctx, raw); err != nil {
+			return nil, first, err
+		}
+		a.conn, first = conn, protocolGRPC
+		if p := conn.ConnectionState().NegotiatedProtocol; p == "" || p == "http/1.1" {
+			handed, first = conn, protocolHTTP
+		}
+	default:
+		if err := d.acceptor.AcceptPlain(raw); err != nil {
+			if first == protocolHTTP {
+				refuseHTTP(raw)
+			}
+			return nil, first, err
+		}
+	}
+	d.waiting.Store(handed, a)
+	return handed, first, nil
+}
+
+// refuseHTTP answers a plain HTTP request to a secure node.
+func refuseHTTP(c net.Conn) {
+	const body = "this node requires TLS: use https://\n"
+	_ = c.SetDeadline(time.Now().Add(refusalTimeout)) // errors only cost the client the explanation
+	_, _ = fmt.Fprintf(c, "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%s", len(body), body)
+	_, _ = io.CopyN(io.Discard, c, httpHeaderBytes) // closing a socket with unread data would reset the connection
+}
+
+// take returns what is known of a connection that a server has received.
+func (d doorway) take(handed net.Conn) *accepted {
+	if a, ok := d.waiting.LoadAndDelete(handed); ok {
+		return a.(*accepted)
+	}
+	if d.acceptor == nil {
+		return &accepted{handed, caller.Caller{Kind: caller.Insecure, Address: handed.RemoteAddr().String()}}
+	}
+	return &accepted{conn: handed} // the gateway's connection within the process
+}
+
+// ServerHandshake implements credentials.TransportCredentials.
+func (d doorway) ServerHandshake(handed net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	a := d.take(handed)
+	return a.conn, a, nil
+}
+
+// Clone implements credentials.TransportCredentials.
+func (d doorway) Clone() credentials.TransportCredentials { return d }
+
+// connContext is http.Server.ConnContext.
+func (d doorway) connContext(ctx context.Context, handed net.Conn) context.Context {
+	return caller.NewContext(ctx, d.take(handed).caller)
+}
+
+// security returns the kind of connections that the node accepts.
+func (c *services) security() clusterpb.Security {
+	if c.Acceptor == nil {
+		return clusterpb.Security_SECURITY_UNSPECIFIED
+	}
+	return c.Acceptor.Security()
+}
