@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn"
 	"github.com/cairndb/cairn/api/agentpb"
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node/store"
 )
 
@@ -63,14 +64,9 @@ func TestBadAgent(t *testing.T) {
 	agentpb.RegisterAgentServer(server, a)
 	go func() { _ = server.Serve(l) }()
 	defer server.Stop()
-	free, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_ = free.Close() // the node opens it again
 	warnings := make(agentWarnings, 100)
 	n, err := cairn.Start(t.Context(), cairn.Config{
-		Store: t.TempDir(), Listen: free.Addr().String(), Logger: slog.New(slog.NewTextHandler(warnings, nil)),
+		Store: t.TempDir(), Listen: freeport.Address(t), Logger: slog.New(slog.NewTextHandler(warnings, nil)),
 		Shards: []cairn.ShardGroup{{Name: "orders", Endpoint: "127.0.0.1:1", Socket: socket}},
 	})
 	if err != nil {

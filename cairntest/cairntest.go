@@ -34,6 +34,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/pki"
 	"github.com/cairndb/cairn/node/trust"
@@ -122,8 +123,7 @@ func StartConfig(t testing.TB, cfg Config) *Cluster {
 	return c
 }
 
-// configure opens the listeners of all nodes before it configures any of them, because each node needs all addresses. The nodes take over the
-// listeners, so no other process can take a port in between.
+// configure opens the listeners of all nodes before it configures any of them, because each node needs all addresses.
 func (c *Cluster) configure(cfg *Config) {
 	c.t.Helper()
 	dir := c.t.TempDir()
@@ -133,7 +133,7 @@ func (c *Cluster) configure(cfg *Config) {
 		security.Token = pki.NewToken().Text()
 	}
 	for i := range cfg.Nodes {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
+		l, err := net.Listen("tcp", freeport.Address(c.t))
 		if err != nil {
 			c.t.Fatalf("cairntest: listen for node %d: %v", i, err)
 		}

@@ -18,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/freeport"
 )
 
 // node is a KV service behind a real gRPC server. Each request returns the error of do.
@@ -31,7 +32,7 @@ type node struct {
 
 func startNode(t *testing.T, do func(context.Context) error) *node {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", freeport.Address(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -74,16 +75,6 @@ func testContext(t *testing.T) context.Context {
 	return ctx
 }
 
-// closedAddress returns an address at which no process listens.
-func closedAddress(t *testing.T) string {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().String()
-}
-
 // TestConnectionBreaksDuringRequest checks that a pending write becomes Ambiguous and is not resent, and that a pending read moves to another node.
 func TestConnectionBreaksDuringRequest(t *testing.T) {
 	for _, write := range []bool{true, false} {
@@ -117,7 +108,7 @@ func TestConnectionBreaksDuringRequest(t *testing.T) {
 // TestUnreachableEndpoint checks that requests go to a reachable endpoint, and that a write fails as Unavailable, not Ambiguous, if there is none.
 func TestUnreachableEndpoint(t *testing.T) {
 	n := startNode(t, succeed)
-	c := newClient(t, closedAddress(t), n.addr)
+	c := newClient(t, freeport.Address(t), n.addr)
 	for range 4 {
 		if rev, err := c.Put(testContext(t), "a", nil); err != nil || rev != 7 {
 			t.Fatalf("got revision %d, %v; want 7", rev, err)
@@ -125,7 +116,7 @@ func TestUnreachableEndpoint(t *testing.T) {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 200*time.Millisecond)
 	defer cancel()
-	_, err := newClient(t, closedAddress(t)).Put(ctx, "a", nil)
+	_, err := newClient(t, freeport.Address(t)).Put(ctx, "a", nil)
 	if !errors.As(err, new(*Unavailable)) || errors.As(err, new(*Ambiguous)) || !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("without a reachable endpoint: got %v, want Unavailable with context.DeadlineExceeded", err)
 	}

@@ -13,6 +13,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/cairndb/cairn/internal/freeport"
 )
 
 // lessor holds the leases of a cluster, which several leaseNodes serve.
@@ -36,7 +38,7 @@ type leaseNode struct {
 
 func startLeaseNode(t *testing.T, l *lessor) *leaseNode {
 	t.Helper()
-	in, err := net.Listen("tcp", "127.0.0.1:0")
+	in, err := net.Listen("tcp", freeport.Address(t))
 	if err != nil {
 		t.Fatal(err)
 	}

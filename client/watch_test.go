@@ -17,6 +17,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/cairndb/cairn/internal/freeport"
 )
 
 // history holds the events of a keyspace, which several watchNodes serve. Those of revision r are at index r-1.
@@ -70,7 +72,7 @@ type watchNode struct {
 
 func startWatchNode(t *testing.T, h *history, change ...func(*watchNode)) *watchNode {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", freeport.Address(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -292,7 +294,7 @@ func TestWatchEndsWithPermanentError(t *testing.T) {
 
 	short, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	for _, err := range newClient(t, closedAddress(t)).Watch(short, WatchOptions{}) {
+	for _, err := range newClient(t, freeport.Address(t)).Watch(short, WatchOptions{}) {
 		if !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("without a reachable node: got %v, want context.DeadlineExceeded", err)
 		}

@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"testing"
 	"time"
+
+	"github.com/cairndb/cairn/internal/freeport"
 )
 
 // testCluster runs the nodes of one cluster in this process, on real stores and connections.
@@ -22,7 +24,7 @@ func newTestCluster(t *testing.T, nodes int, cfg Config) *testCluster {
 	cfg.BootstrapExpect, cfg.Version = nodes, "0.1.0"
 	var listeners []net.Listener
 	for range nodes {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
+		l, err := net.Listen("tcp", freeport.Address(t))
 		if err != nil {
 			t.Fatal(err)
 		}

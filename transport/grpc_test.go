@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/transportpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/transport"
 	"github.com/cairndb/cairn/transport/transporttest"
 )
@@ -62,7 +63,7 @@ func start(t *testing.T, book *addresses, id base.NodeID, inc base.Incarnation, 
 // startWith starts a member. It sets the cluster, address and resolver in cfg.
 func startWith(t *testing.T, book *addresses, cfg transport.GRPCConfig, h transport.Handler) *member {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", freeport.Address(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -250,7 +251,7 @@ func (d downs) PeerDown(_ base.NodeID, err error) { d.why <- err }
 
 // The sender must get the receiver's error, even if the stream ends during a send.
 func TestPeerDownReasonIsFromReceiver(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", freeport.Address(t))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -22,6 +22,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/membership"
 )
@@ -156,7 +157,7 @@ func serveFake(t *testing.T, f clusterpb.ClusterServer, h *health.Server) (addre
 
 func serve(t *testing.T, f clusterpb.ClusterServer, more ...func(*grpc.Server)) (address string) {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", freeport.Address(t))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -264,7 +265,7 @@ func TestNodeErrorsIncludeNextStep(t *testing.T) {
 }
 
 func TestUnreachableNodeError(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", freeport.Address(t))
 	if err != nil {
 		t.Fatal(err)
 	}

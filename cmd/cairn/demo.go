@@ -17,6 +17,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/membership"
 )
@@ -73,7 +74,7 @@ func runDemo(ctx context.Context, out io.Writer, logger *slog.Logger, count int,
 	}
 	var bound []string // addresses for clients of the keyspace
 	if keyspace != "" {
-		if bound, err = freeAddresses(count); err != nil {
+		if bound, err = freeport.Reserve(count); err != nil {
 			return fmt.Errorf("demo: find free ports: %w", err)
 		}
 	}
@@ -152,29 +153,35 @@ func (d *demo) stop() error {
 
 // demoListeners listens on n consecutive ports from the default port, so that the tools find the demo without --host. If one of them is in use, it
 // listens on arbitrary ports. A node closes its listener; listeners of nodes that were not started are closed when the process ends.
-func demoListeners(n int) (listeners []net.Listener, err error) {
+func demoListeners(n int) ([]net.Listener, error) {
 	first, _ := strconv.Atoi(membership.DefaultPort)
-	for _, port := range []int{first, 0} {
-		listeners = nil
-		for i := range n {
-			at := port
-			if port != 0 {
-				at += i
-			}
-			var l net.Listener
-			if l, err = new(net.ListenConfig).Listen(context.Background(), "tcp", net.JoinHostPort("127.0.0.1", strconv.Itoa(at))); err != nil {
-				break
-			}
-			listeners = append(listeners, l)
-		}
-		if err == nil {
-			return listeners, nil
-		}
-		for _, l := range listeners {
-			_ = l.Close() // no connection was accepted
-		}
+	var addresses []string
+	for i := range n {
+		addresses = append(addresses, fmt.Sprint("127.0.0.1:", first+i))
 	}
-	return nil, err
+	if listeners, err := listenAll(addresses); err == nil {
+		return listeners, nil
+	}
+	addresses, err := freeport.Reserve(n)
+	if err != nil {
+		return nil, err
+	}
+	return listenAll(addresses)
+}
+
+// listenAll listens on all addresses, or on none.
+func listenAll(addresses []string) (listeners []net.Listener, err error) {
+	for _, address := range addresses {
+		l, err := net.Listen("tcp", address)
+		if err != nil {
+			for _, l := range listeners {
+				_ = l.Close() // no connection was accepted
+			}
+			return nil, err
+		}
+		listeners = append(listeners, l)
+	}
+	return listeners, nil
 }
 
 // commandPaths returns the commands that run this binary and etcdctl in the user's shell. For this binary, it is the path that it was started with.
@@ -185,21 +192,6 @@ func commandPaths(started string) (cairn, etcdctl string) {
 		return started, "etcdctl" // from the PATH
 	}
 	return started, dir + "etcdctl"
-}
-
-// freeAddresses returns n unused local addresses. They are not reserved, so the caller should use them at once.
-func freeAddresses(n int) ([]string, error) {
-	var addresses []string
-	var lc net.ListenConfig
-	for range n {
-		l, err := lc.Listen(context.Background(), "tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
-		}
-		defer func() { _ = l.Close() }()
-		addresses = append(addresses, l.Addr().String())
-	}
-	return addresses, nil
 }
 
 // printUsage prints the addresses of the demo, and commands to try.

@@ -21,6 +21,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/freeport"
 )
 
 const (
@@ -74,7 +75,7 @@ func newDemoDatabase(program string, count int) (*demoDatabase, error) {
 		return nil, err
 	}
 	d := &demoDatabase{program: program}
-	endpoints, err := freeAddresses(count)
+	endpoints, err := freeport.Reserve(count)
 	for _, l := range listeners {
 		d.addresses, err = append(d.addresses, l.Addr().String()), errors.Join(err, l.Close()) // the process listens there
 	}

@@ -16,7 +16,7 @@ var layers = []struct {
 	sees     []string // if set, the only packages of lower layers that may be imported
 }{
 	{layer: 0, packages: []string{"api"}},
-	{layer: 0, packages: []string{"internal/histogram", "internal/invariants", "internal/tidy"}},
+	{layer: 0, packages: []string{"internal/freeport", "internal/histogram", "internal/invariants", "internal/tidy"}},
 	{layer: 0, packages: []string{"internal/base"}},
 	{layer: 1, packages: []string{"internal/caller"}},
 	{layer: 1, packages: []string{"kv", "raftgroup", "transport", "allocator"}},

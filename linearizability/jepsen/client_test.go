@@ -18,6 +18,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/linearizability"
 )
 
@@ -49,7 +50,7 @@ func newFakes(t *testing.T, n int) []*fakeNode {
 	data := &fakeData{revision: 1, keys: make(map[string]*mvccpb.KeyValue)}
 	var out []*fakeNode
 	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
+		l, err := net.Listen("tcp", freeport.Address(t))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -18,6 +18,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/freeport"
 )
 
 // Config configures a cluster.
@@ -130,11 +131,7 @@ func build(ctx context.Context, dir, name string) (string, error) {
 // createAddresses returns an address for each node, in its own namespace or on the loopback interface.
 func (c *Cluster) createAddresses(ctx context.Context, loopback bool, nodes int) (addresses []string, err error) {
 	if loopback {
-		addresses, err = freeAddresses(ctx, nodes)
-		if err != nil {
-			return nil, fmt.Errorf("find free ports: %w", err)
-		}
-		return addresses, nil
+		return freeport.Reserve(nodes)
 	}
 	swept, err := removeStale()
 	if err != nil {
@@ -360,19 +357,4 @@ func (c *Cluster) Close() error {
 		errs = append(errs, c.network.remove())
 	}
 	return errors.Join(append(errs, os.RemoveAll(c.sockets))...)
-}
-
-// freeAddresses returns addresses with free ports. Another process could use them first.
-func freeAddresses(ctx context.Context, n int) ([]string, error) {
-	var out []string
-	var lc net.ListenConfig
-	for range n {
-		l, err := lc.Listen(ctx, "tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
-		}
-		defer func() { _ = l.Close() }()
-		out = append(out, l.Addr().String())
-	}
-	return out, nil
 }

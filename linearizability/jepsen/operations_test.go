@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/freeport"
 )
 
 // fakeCluster implements the Cluster service with configured responses.
@@ -100,7 +101,7 @@ func newFakeCluster(t *testing.T, f *fakeCluster) *Cluster {
 	t.Helper()
 	var addresses []string
 	for range 2 {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
+		l, err := net.Listen("tcp", freeport.Address(t))
 		if err != nil {
 			t.Fatal(err)
 		}

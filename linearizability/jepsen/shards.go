@@ -15,6 +15,7 @@ import (
 	goclient "github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -62,7 +63,7 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	if err != nil {
 		return err
 	}
-	addresses, err := c.databaseAddresses(ctx)
+	addresses, err := c.databaseAddresses()
 	if err != nil {
 		return err
 	}
@@ -94,13 +95,10 @@ func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 }
 
 // databaseAddresses returns the database's address on each node.
-func (c *Cluster) databaseAddresses(ctx context.Context) (out []string, err error) {
+func (c *Cluster) databaseAddresses() (out []string, err error) {
 	nodes := c.allNodes()
 	if c.network == nil {
-		out, err = freeAddresses(ctx, 2*len(nodes)) // the nodes' own ports are still free
-		return slices.DeleteFunc(out, func(a string) bool {
-			return slices.ContainsFunc(nodes, func(n *Node) bool { return n.ClientAddr == a })
-		}), err
+		return freeport.Reserve(len(nodes))
 	}
 	for _, n := range nodes {
 		out = append(out, net.JoinHostPort(n.IP, databasePort))

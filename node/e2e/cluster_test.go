@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -21,6 +20,7 @@ import (
 	"go.uber.org/zap"
 
 	// What the binary is made of: go test must not show an old result after a change of it.
+	"github.com/cairndb/cairn/internal/freeport"
 	_ "github.com/cairndb/cairn/node"
 )
 
@@ -338,17 +338,10 @@ func run(limit time.Duration, args ...string) (string, error) {
 	return stdout.String(), nil
 }
 
-// freeAddrs returns loopback addresses that were free a moment ago.
+// freeAddrs reserves n addresses.
 func freeAddrs(t *testing.T, n int) []string {
 	t.Helper()
-	var out []string
-	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer l.Close()
-		out = append(out, l.Addr().String())
-	}
-	return out
+	addrs, err := freeport.Reserve(n)
+	mustDo(t, err)
+	return addrs
 }

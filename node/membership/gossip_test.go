@@ -18,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -39,7 +40,7 @@ type member struct {
 // newMember starts a node of a cluster at a free address. It knows the addresses of others.
 func newMember(t *testing.T, cluster uint64, id base.NodeID, inc base.Incarnation, others ...*member) *member {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", freeport.Address(t))
 	must(t, err)
 	m := &member{
 		t: t, id: id, address: l.Addr().String(), known: make(map[base.NodeID]*metapb.NodeRecord), changed: make(chan struct{}, 1),

@@ -26,6 +26,7 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/meta/lineage"
 )
 
@@ -190,7 +191,7 @@ type result struct {
 func (w *world) machines(n int) []*machine {
 	var ms []*machine
 	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
+		l, err := net.Listen("tcp", freeport.Address(w.t))
 		if err != nil {
 			w.t.Fatal(err)
 		}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node/systable"
 )
 
@@ -144,7 +145,7 @@ func TestRestartDoesNotWaitForSilentAddress(t *testing.T) {
 	w := newWorld(t)
 	a := w.cluster(2)
 	a[1].stop()
-	mute, err := net.Listen("tcp", "127.0.0.1:0") // accepts connections, and never answers
+	mute, err := net.Listen("tcp", freeport.Address(t)) // accepts connections, and never answers
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -205,14 +206,7 @@ func TestAddressOfAnotherNodeIsRefused(t *testing.T) {
 func TestUnreachableAddressIsRefused(t *testing.T) {
 	w := newWorld(t)
 	first := w.cluster(1)[0]
-	nobody, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	address := nobody.Addr().String()
-	if err := nobody.Close(); err != nil {
-		t.Fatal(err)
-	}
+	address := freeport.Address(t)
 	m := w.newcomer(first)
 	m.cfg.Self = &metapb.NodeRecord{Address: address, Version: "0.1.0"}
 	m.start()
@@ -322,7 +316,7 @@ func TestAnnounceUpdatesRecord(t *testing.T) {
 // relisten moves a stopped machine to a free address.
 func relisten(t *testing.T, m *machine) {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	l, err := net.Listen("tcp", freeport.Address(t))
 	if err != nil {
 		t.Fatal(err)
 	}

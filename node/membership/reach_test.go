@@ -12,6 +12,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/internal/freeport"
 )
 
 func TestUnreachable(t *testing.T) {
@@ -20,12 +22,7 @@ func TestUnreachable(t *testing.T) {
 		t.Fatal(err)
 	}
 	open := l.Addr().String()
-	gone, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	closed := gone.Addr().String()
-	_ = gone.Close()
+	closed := freeport.Address(t)
 	defer func() { _ = l.Close() }()
 	unavailable := status.Error(codes.Unavailable, "a reason")
 	for _, c := range []struct {
