@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/faultpb"
 	"github.com/cairndb/cairn/api/nodepb"
@@ -20,6 +21,7 @@ import (
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/maintenance"
@@ -50,6 +52,7 @@ type Node struct {
 	registry  *membership.Registry
 	creds     *trust.Credentials
 	joiner    *membership.Joiner
+	guard     *auth.Guard
 	server    *server.Server
 	http      *server.HTTPHandler
 	faults    *faults                // injects disk and clock faults in tests
@@ -75,6 +78,7 @@ type member struct {
 	router      *router.Router
 	members     *membership.Members
 	authority   *trust.Authority
+	users       *auth.Store
 	leases      *lease.Leases
 	watches     *watch.Watches
 	shards      *shards.Shards
@@ -90,7 +94,7 @@ func New(cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	n := &Node{cfg: cfg, faults: newFaults(&cfg), serving: make(chan struct{}), ready: make(chan struct{}), fatal: make(chan error, 1)}
+	n := &Node{cfg: cfg, guard: auth.NewGuard(cfg.Logger), faults: newFaults(&cfg), serving: make(chan struct{}), ready: make(chan struct{}), fatal: make(chan error, 1)}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	return n, nil
 }
@@ -159,13 +163,14 @@ func (n *Node) open() (err error) {
 	}
 	n.server, err = server.NewServer(server.Config{
 		Bootstrap: bootstrap{n.joiner, n}, Logger: n.cfg.Logger, MaxRequestBytes: n.cfg.MaxRequestBytes, MaxTxnOps: n.cfg.MaxTxnOps, Bound: n.keyspaceByPort,
-		Acceptor: n.creds, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(),
+		Acceptor: n.creds, Guard: n.guard, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(),
 	})
 	if err != nil {
 		return err
 	}
 	n.server.Reserve(&transportpb.Transport_ServiceDesc, &nodepb.Membership_ServiceDesc, &nodepb.Ranges_ServiceDesc, &nodepb.Scheduler_ServiceDesc,
-		&nodepb.Leases_ServiceDesc, &nodepb.Replicas_ServiceDesc, &nodepb.Shards_ServiceDesc, &trustpb.Trust_ServiceDesc, &trustpb.Signer_ServiceDesc)
+		&nodepb.Leases_ServiceDesc, &nodepb.Replicas_ServiceDesc, &nodepb.Shards_ServiceDesc, &accesspb.Enforcement_ServiceDesc,
+		&trustpb.Trust_ServiceDesc, &trustpb.Signer_ServiceDesc)
 	faultpb.RegisterFaultsServer(n.server, n.faults)
 	n.http, err = n.server.AlsoServeHTTP(n.live, server.MetricsHandler(n.reading, n.cfg.Logger))
 	return err
@@ -230,6 +235,9 @@ func (n *Node) newMember() (*member, error) {
 		return nil, err
 	}
 	m.authority = trust.NewAuthority(n.creds, m.router, max(n.cfg.BootstrapExpect-1, n.cfg.others()))
+	m.users = auth.NewStore(auth.StoreConfig{
+		Guard: n.guard, Sys: m.router, Conn: m.transport.Conn, Down: m.members.Down, RolesFile: filepath.Join(n.cfg.StoreDir, "roles"), Logger: log,
+	})
 	m.leases = lease.New(m.store, m.router, log)
 	m.watches, err = watch.New(watch.Config{
 		Ranges: m.router, Subscribe: m.store.Subscribe, Now: m.store.Now, Seed: n.disk.Start().Id, ProgressInterval: n.cfg.WatchProgressInterval, Logger: log,
@@ -271,6 +279,8 @@ func (n *Node) startMember(m *member) error {
 	nodepb.RegisterReplicasServer(m.transport, m.maintenance)
 	nodepb.RegisterShardsServer(m.transport, m.shards)
 	trustpb.RegisterSignerServer(m.transport, m.authority)
+	accesspb.RegisterEnforcementServer(m.transport, m.users)
+	n.guard.RecordEvents(m.events.Record)
 	n.faults.store.Store(m.store)
 	if err := m.store.Start(m.transport); err != nil {
 		return err
@@ -278,14 +288,14 @@ func (n *Node) startMember(m *member) error {
 	for _, view := range m.store.Views() {
 		m.router.Learn(view.Descriptor)
 	}
-	for _, part := range []interface{ Start() }{m.events, m.watches, m.leases, m.shards, m.ranges, m.members, m.authority, m.maintenance, m.placement, m.ops} {
+	for _, part := range []interface{ Start() }{m.events, m.watches, m.leases, m.shards, m.ranges, m.members, m.authority, m.users, m.maintenance, m.placement, m.ops} {
 		part.Start()
 	}
 	m.transport.Serve(n.server.Late()) // not before: a store that is loading would deny its replicas
 	trustpb.RegisterTrustServer(n.server.Late(), m.authority)
 	n.server.Provide(server.Parts{
 		Router: m.router, Leases: m.leases, Watches: m.watches, Keyspaces: m.ranges.Keyspaces(), Members: tokenMembers{m.members, m.authority}, Maintenance: m.maintenance,
-		Operations: m.ops, Store: nodeStore{m.store, m, n.disk}, Shards: m.shards, Events: m.events,
+		Operations: m.ops, Store: nodeStore{m.store, m, n.disk}, Shards: m.shards, Events: m.events, Users: m.users,
 	})
 	return nil
 }
@@ -344,7 +354,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		defer close(ended)
 		n.running.Wait()
 		if m := n.member.Load(); m != nil { // the parts may have been started just now
-			for _, part := range []interface{ Stop() }{m.placement, m.ranges, m.maintenance, m.authority, m.members, m.ops, m.watches, m.leases, m.shards, m.store, m.router, m.events} {
+			for _, part := range []interface{ Stop() }{m.placement, m.ranges, m.maintenance, m.users, m.authority, m.members, m.ops, m.watches, m.leases, m.shards, m.store, m.router, m.events} {
 				part.Stop()
 			}
 			m.transport.Close()

@@ -667,6 +667,7 @@ func (x *RemoveUserRequest) GetUser() string {
 
 type RemoveUserResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
+	Existed       bool                   `protobuf:"varint,1,opt,name=existed,proto3" json:"existed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -699,6 +700,13 @@ func (x *RemoveUserResponse) ProtoReflect() protoreflect.Message {
 // Deprecated: Use RemoveUserResponse.ProtoReflect.Descriptor instead.
 func (*RemoveUserResponse) Descriptor() ([]byte, []int) {
 	return file_api_accesspb_access_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *RemoveUserResponse) GetExisted() bool {
+	if x != nil {
+		return x.Existed
+	}
+	return false
 }
 
 type ListUsersRequest struct {
@@ -1088,8 +1096,9 @@ const file_api_accesspb_access_proto_rawDesc = "" +
 	"\bkeyspace\x18\x03 \x01(\tR\bkeyspace\"\x14\n" +
 	"\x12RevokeRoleResponse\"'\n" +
 	"\x11RemoveUserRequest\x12\x12\n" +
-	"\x04user\x18\x01 \x01(\tR\x04user\"\x14\n" +
-	"\x12RemoveUserResponse\"\x12\n" +
+	"\x04user\x18\x01 \x01(\tR\x04user\".\n" +
+	"\x12RemoveUserResponse\x12\x18\n" +
+	"\aexisted\x18\x01 \x01(\bR\aexisted\"\x12\n" +
 	"\x10ListUsersRequest\"D\n" +
 	"\x11ListUsersResponse\x12/\n" +
 	"\x05users\x18\x01 \x03(\v2\x19.cairn.access.v1.UserInfoR\x05users\"\xa4\x01\n" +

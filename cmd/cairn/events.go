@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -32,18 +33,21 @@ type eventView struct {
 	Epoch    uint64  `json:"epoch,omitempty"`
 	Peer     uint64  `json:"peer,omitempty"` // the other node, such as the previous leader
 	Message  string  `json:"message"`
+	Caller   string  `json:"caller,omitempty"`  // of the kinds called and denied
+	Address  string  `json:"address,omitempty"` // of the caller
 }
 
 func newEvents(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "events",
-		Short: "Show leader changes, possible losses and refusals",
+		Short: "Show leader changes, possible losses, refusals and the audit trail",
 		Long: `Show the events of all nodes, oldest first by the nodes' clocks. Each line has the time, the node, the kind, the shard or group, and details.
 With -o json, each line is a JSON object. A node keeps its latest 20,000 events; a crash may lose the very last ones.
 
 Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 		Example: `  cairn events --since 10m
   cairn events --shard orders/112 --follow
+  cairn events --kind called,denied
   cairn events --kind possible-loss -o json | jq .message`,
 		Args: cobra.NoArgs,
 	}
@@ -70,9 +74,9 @@ Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 	return c
 }
 
-// eventKinds returns the names of the kinds, starting with kind 1.
+// eventKinds returns the names of the kinds.
 func eventKinds() (names []string) {
-	for k := 1; k < len(eventpb.Kind_name); k++ {
+	for _, k := range slices.Sorted(maps.Keys(eventpb.Kind_name))[1:] {
 		names = append(names, kindString(eventpb.Kind(k)))
 	}
 	return names
@@ -93,8 +97,8 @@ func (f *eventFlags) filter(names *nodeDirectory) (*eventpb.Filter, error) {
 		out.NodeId, nodeErr = names.parse(f.node)
 	}
 	for _, name := range f.kinds {
-		i := slices.Index(eventKinds(), name)
-		if out.Kinds = append(out.Kinds, eventpb.Kind(i+1)); i < 0 {
+		k := eventpb.Kind_value["KIND_"+strings.ToUpper(strings.ReplaceAll(name, "-", "_"))]
+		if out.Kinds = append(out.Kinds, eventpb.Kind(k)); k == 0 {
 			kindErr = fmt.Errorf("--kind: unknown kind %q (valid: %s)", name, strings.Join(eventKinds(), ", "))
 		}
 	}
@@ -136,7 +140,8 @@ func printEvents(ctx context.Context, e env, cl clusterpb.ClusterClient, req *cl
 
 func (p printer) eventView(e *eventpb.Event) eventView {
 	return eventView{Time: time.UnixMicro(e.UnixMicros).UTC().Format("2006-01-02T15:04:05.000Z"), Node: e.NodeId, NodeName: p.nodes.name(e.NodeId),
-		Kind: kindString(e.Kind), Group: e.Group, Shard: e.Shard, Epoch: e.Epoch, Peer: e.PeerNodeId, Message: p.nodes.withNames(e.Message)}
+		Kind: kindString(e.Kind), Group: e.Group, Shard: e.Shard, Epoch: e.Epoch, Peer: e.PeerNodeId, Message: p.nodes.withNames(e.Message),
+		Caller: e.Caller, Address: e.CallerAddress}
 }
 
 func (p printer) events(events []*eventpb.Event) error {
@@ -155,6 +160,12 @@ func (p printer) events(events []*eventpb.Event) error {
 		}
 		if v.Peer != 0 && e.Kind == eventpb.Kind_KIND_LEADER_CHANGED {
 			detail += " from " + p.nodes.name(v.Peer)
+		}
+		if v.Address != "" {
+			v.Caller += " at " + v.Address
+		}
+		if v.Caller != "" {
+			detail = v.Caller + ": " + detail
 		}
 		if v.Epoch != 0 {
 			detail += fmt.Sprintf(" (epoch %d)", v.Epoch)

@@ -34,6 +34,7 @@ var layers = []struct {
 	{layer: 4, packages: []string{"node/events"}},
 	{layer: 4, packages: []string{"node/pki"}},
 	{layer: 5, packages: []string{"node/router"}},
+	{layer: 6, packages: []string{"node/auth"}},
 	{layer: 6, packages: []string{"node/membership"}},
 	{layer: 6, packages: []string{"node/trust"}},
 	{layer: 6, packages: []string{"node/shards"}},

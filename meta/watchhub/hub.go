@@ -190,6 +190,8 @@ func spanOf(spec Spec) (in span, reason string) {
 		in = span{ks: spec.Keyspace, start: string(spec.Start), end: end, prev: spec.PrevKV}
 	}
 	switch {
+	case spec.Refusal != "":
+		return in, spec.Refusal
 	case spec.From < 0:
 		return in, reasonCompacted
 	case !before(in.start, in.end):

@@ -19,6 +19,8 @@ type Spec struct {
 	NoDelete   bool
 	Progress   bool // report progress when nothing was sent for WatchProgressInterval
 	Fragment   bool // a response that is too large may be split
+	// Refusal, if set, is the reason with which the watch is refused, in its turn among the stream's other requests.
+	Refusal string
 }
 
 // Event is a change of one key. All watches that get it share it, so it is never modified.

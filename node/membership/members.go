@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -192,6 +193,18 @@ func (m *Members) AwaitService(ctx context.Context) error { return m.fence.Await
 // Health returns the last report of the leader of `sys` about all nodes, the node that sent it, and its age. by is 0 before the first report.
 func (m *Members) Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration) {
 	return m.monitor.Health()
+}
+
+// Down reports whether the cluster suspects that another node has failed, as far as this node knows.
+func (m *Members) Down(id base.NodeID) bool {
+	if id == m.disk.Node() {
+		return false
+	}
+	if state := m.Record(id).GetState(); state == metapb.NodeState_NODE_STATE_SUSPECT || state == metapb.NodeState_NODE_STATE_FAILED {
+		return true
+	}
+	health, _, _ := m.Health() // a node that is leaving keeps its state
+	return slices.ContainsFunc(health, func(h *metapb.NodeHealth) bool { return base.NodeID(h.NodeId) == id && h.SuspectedMicros > 0 })
 }
 
 // Load returns the load of this node as last reported, or nil before its first heartbeat.

@@ -10,10 +10,12 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
 )
 
@@ -121,7 +123,8 @@ func fencedMethod(method string) bool {
 	if openMethod(method) {
 		return false
 	}
-	return clientRequest(method) || strings.HasPrefix(method, "/"+clusterpb.Cluster_ServiceDesc.ServiceName+"/")
+	return clientRequest(method) || strings.HasPrefix(method, "/"+clusterpb.Cluster_ServiceDesc.ServiceName+"/") ||
+		strings.HasPrefix(method, "/"+accesspb.Users_ServiceDesc.ServiceName+"/")
 }
 
 // unary counts every unary call, and answers it.
@@ -132,8 +135,7 @@ func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo,
 	return resp, err
 }
 
-// answer admits a unary call, limits its time, and translates its error. A client request takes at most Config.RequestTimeout, whatever its deadline: a
-// client that would wait longer is better served by another node. One that may visit many ranges takes until the client's deadline, if there is one.
+// answer admits a unary call, and translates its error.
 func (s *Server) answer(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	if waitsForClients(info.FullMethod) {
 		var end func()
@@ -145,30 +147,45 @@ func (s *Server) answer(ctx context.Context, req any, info *grpc.UnaryServerInfo
 		}
 		defer s.calls.end()
 	}
-	if err := s.admit(ctx, info.FullMethod); err != nil {
+	admitted, pass, err := s.authorize(ctx, info.FullMethod, req)
+	if err != nil {
 		return nil, failed(ctx, info.FullMethod, err)
 	}
-	if clientRequest(info.FullMethod) {
+	resp, err := s.handle(admitted, pass, handler)
+	err = failed(ctx, info.FullMethod, err)
+	pass.End(err)
+	return resp, err
+}
+
+// handle runs the handler of an admitted call, and limits its time. A client request takes at most Config.RequestTimeout, whatever its deadline: a
+// client that would wait longer is better served by another node. One that may visit many ranges takes until the client's deadline, if there is one.
+func (s *Server) handle(ctx context.Context, pass *auth.Pass, handler grpc.UnaryHandler) (any, error) {
+	method, req := pass.Method.Name, pass.Request
+	if clientRequest(method) {
 		if err := s.checkLeader(ctx, req); err != nil {
-			return nil, failed(ctx, info.FullMethod, err)
+			return nil, err
 		}
 	}
-	if waitsForClients(info.FullMethod) {
-		guarded, release, err := s.guard(ctx, req)
+	if waitsForClients(method) {
+		lasting, err := pass.Last(ctx)
 		if err != nil {
-			return nil, failed(ctx, info.FullMethod, err)
+			return nil, err
 		}
+		var release func()
+		ctx, release = s.guard(lasting, req)
 		defer release()
-		ctx = guarded
-	} else if _, limited := ctx.Deadline(); clientRequest(info.FullMethod) && !unbounded(info.FullMethod) && !(limited && manyRanges(info.FullMethod)) {
+	} else if _, limited := ctx.Deadline(); clientRequest(method) && !unbounded(method) && !(limited && manyRanges(method)) {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeoutCause(ctx, s.cfg.RequestTimeout, errServerTimeout)
 		defer cancel()
 	}
 	resp, err := handler(ctx, req)
 	s.cfg.setRouteTrailer(ctx, req)
+	if err == nil {
+		err = pass.Release(ctx, resp)
+	}
 	if err != nil {
-		return nil, failed(ctx, info.FullMethod, timedOut(ctx, err))
+		return nil, timedOut(ctx, err)
 	}
 	return resp, nil
 }
@@ -190,11 +207,27 @@ func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerIn
 	return err
 }
 
-func (s *Server) answerStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
-	ctx := ss.Context()
-	if err := s.admit(ctx, info.FullMethod); err != nil {
-		return failed(ctx, info.FullMethod, err)
+func (s *Server) answerStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
+	ctx, pass, err := s.authorize(ss.Context(), info.FullMethod, nil)
+	if err != nil {
+		return failed(ss.Context(), info.FullMethod, err)
 	}
+	defer func() { pass.End(err) }()
+	if pass.Method.Needs == auth.Node {
+		return s.handleStream(srv, ss, info, handler) // nothing to check in its messages
+	}
+	if ctx, err = pass.Last(ctx); err != nil {
+		return failed(ss.Context(), info.FullMethod, err)
+	}
+	err = s.handleStream(srv, &checkedStream{ServerStream: ss, ctx: ctx, pass: pass}, info, handler)
+	if err != nil && context.Cause(ctx) == auth.ErrReduced {
+		return auth.ErrReduced
+	}
+	return err
+}
+
+func (s *Server) handleStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+	ctx := ss.Context()
 	if info.FullMethod == pb.Watch_Watch_FullMethodName {
 		return ToStatus(handler(srv, ss)) // handles the end of the server itself
 	}
@@ -205,13 +238,10 @@ func (s *Server) answerStream(srv any, ss grpc.ServerStream, info *grpc.StreamSe
 	}
 	if info.FullMethod != pb.KV_RangeStream_FullMethodName {
 		guarded := context.Background() // a handler returns when its client has gone
-		if requiresLeader(ctx) {
-			g, release, err := s.guard(ctx, nil)
-			if err != nil {
-				return failed(ctx, info.FullMethod, err)
-			}
+		if clientRequest(info.FullMethod) && requiresLeader(ctx) {
+			var release func()
+			guarded, release = s.guard(ctx, nil)
 			defer release()
-			guarded = g
 		}
 		return ToStatus(s.runStream(guarded, func() error { return handler(srv, ss) }))
 	}

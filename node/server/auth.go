@@ -2,120 +2,214 @@ package server
 
 import (
 	"context"
+	"errors"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
+	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/caller"
+	"github.com/cairndb/cairn/node/auth"
 )
 
-// authService implements etcd's Auth service for a cluster without users. Authentication is not supported: calls that etcd would answer the same way
-// with no users work; calls that would create a user or a role fail, since they would suggest protection that does not exist.
+// authService implements etcd's Auth service on the users and roles of each request's keyspace.
 type authService struct {
 	pb.UnimplementedAuthServer
 	cfg *services
 }
 
-// errNoAuth rejects the creation of users and roles.
-var errNoAuth = status.Error(codes.Unimplemented, "etcdserver: authentication is not supported: there are no users and no roles, and none can be added")
-
-// firstAuthRevision is etcd's initial auth revision.
-const firstAuthRevision = 1
-
-func (s *authService) header() *pb.ResponseHeader { return s.cfg.fillHeader(base.KeyspaceDefault, nil) }
-
-// AuthStatus implements pb.AuthServer. Authentication is never enabled.
-func (s *authService) AuthStatus(context.Context, *pb.AuthStatusRequest) (*pb.AuthStatusResponse, error) {
-	return &pb.AuthStatusResponse{Header: s.header(), AuthRevision: firstAuthRevision}, nil
+// read returns the realm of the request's keyspace.
+func (s *authService) read(ctx context.Context) (auth.Realm, *pb.ResponseHeader, error) {
+	ks := passOf(ctx).Keyspace
+	r, err := s.cfg.node().Users.Realm(ctx, ks)
+	return r, s.cfg.fillHeader(ks, nil), err
 }
 
-// AuthEnable implements pb.AuthServer. As in etcd, it needs a user root.
-func (s *authService) AuthEnable(context.Context, *pb.AuthEnableRequest) (*pb.AuthEnableResponse, error) {
-	return nil, rpctypes.ErrGRPCRootUserNotExist
+// change edits the realm of the request's keyspace.
+func (s *authService) change(ctx context.Context, edit func(auth.Realm) error) (*pb.ResponseHeader, error) {
+	ks := passOf(ctx).Keyspace
+	return s.cfg.fillHeader(ks, nil), s.cfg.node().Users.Change(ctx, ks, edit)
 }
 
-// AuthDisable implements pb.AuthServer. As in etcd, it succeeds if authentication is not enabled.
-func (s *authService) AuthDisable(context.Context, *pb.AuthDisableRequest) (*pb.AuthDisableResponse, error) {
-	return &pb.AuthDisableResponse{Header: s.header()}, nil
-}
-
-// Authenticate implements pb.AuthServer. On this error, clients configured with a name and a password continue without a token.
-func (s *authService) Authenticate(context.Context, *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
-	return nil, rpctypes.ErrGRPCAuthNotEnabled
-}
-
-// UserList implements pb.AuthServer.
-func (s *authService) UserList(context.Context, *pb.AuthUserListRequest) (*pb.AuthUserListResponse, error) {
-	return &pb.AuthUserListResponse{Header: s.header()}, nil
-}
-
-// RoleList implements pb.AuthServer.
-func (s *authService) RoleList(context.Context, *pb.AuthRoleListRequest) (*pb.AuthRoleListResponse, error) {
-	return &pb.AuthRoleListResponse{Header: s.header()}, nil
-}
-
-// UserAdd implements pb.AuthServer.
-func (s *authService) UserAdd(_ context.Context, req *pb.AuthUserAddRequest) (*pb.AuthUserAddResponse, error) {
-	if req.Name == "" {
-		return nil, rpctypes.ErrGRPCUserEmpty
+// Authenticate returns a token for the request's keyspace. A missing keyspace is a wrong password to an anonymous caller.
+func (s *authService) Authenticate(ctx context.Context, req *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
+	pass := passOf(ctx)
+	name := s.cfg.keyspaceName(ctx)
+	ks, err := s.cfg.findKeyspace(ctx, name)
+	if err != nil && (pass.Caller.Kind != caller.Anonymous || !errors.As(err, new(*base.NoKeyspace))) {
+		return nil, err
 	}
-	return nil, errNoAuth
-}
-
-// RoleAdd implements pb.AuthServer.
-func (s *authService) RoleAdd(_ context.Context, req *pb.AuthRoleAddRequest) (*pb.AuthRoleAddResponse, error) {
-	if req.Name == "" {
-		return nil, rpctypes.ErrGRPCRoleEmpty
+	token, err := pass.Login(ctx, ks, name, req.Name, req.Password)
+	if err != nil {
+		return nil, err
 	}
-	return nil, errNoAuth
+	return &pb.AuthenticateResponse{Header: s.cfg.fillHeader(ks, nil), Token: token}, nil
 }
 
-// The remaining calls need an existing user or role.
+// AuthStatus reports whether roles apply to the caller. As in etcd, the revision starts at 1.
+func (s *authService) AuthStatus(ctx context.Context, _ *pb.AuthStatusRequest) (*pb.AuthStatusResponse, error) {
+	r, h, err := s.read(ctx)
+	return &pb.AuthStatusResponse{Header: h, Enabled: auth.Enabled(r.Realm, passOf(ctx).Caller), AuthRevision: 1 + r.GetChanges()}, err
+}
 
-// UserGet implements pb.AuthServer.
-func (s *authService) UserGet(context.Context, *pb.AuthUserGetRequest) (*pb.AuthUserGetResponse, error) {
-	return nil, rpctypes.ErrGRPCUserNotFound
+// AuthEnable makes roles apply to all callers. As in etcd it needs the user root, unless the caller has a certificate and so cannot lock itself out.
+func (s *authService) AuthEnable(ctx context.Context, _ *pb.AuthEnableRequest) (*pb.AuthEnableResponse, error) {
+	h, err := s.change(ctx, func(r auth.Realm) error {
+		r.Enabled = new(true)
+		if passOf(ctx).Caller.Kind != caller.Insecure {
+			return nil
+		}
+		return r.CheckRoot()
+	})
+	return &pb.AuthEnableResponse{Header: h}, err
+}
+
+// AuthDisable makes every authenticated caller root of the keyspace. On a plain connection it only undoes AuthEnable, so that the keyspace is
+// protected once the cluster is secured.
+func (s *authService) AuthDisable(ctx context.Context, _ *pb.AuthDisableRequest) (*pb.AuthDisableResponse, error) {
+	who := passOf(ctx).Caller
+	h, err := s.change(ctx, func(r auth.Realm) error {
+		if who.Kind == caller.Insecure {
+			r.Enabled = nil
+		} else {
+			r.Enabled = new(false)
+		}
+		return nil
+	})
+	return &pb.AuthDisableResponse{Header: h}, err
+}
+
+// UserAdd adds a user. As in etcd, a hash that the client has computed is ignored.
+func (s *authService) UserAdd(ctx context.Context, req *pb.AuthUserAddRequest) (*pb.AuthUserAddResponse, error) {
+	var password *accesspb.Password
+	if !req.Options.GetNoPassword() {
+		var err error
+		if password, err = s.cfg.Guard.NewPassword(ctx, req.Password); err != nil {
+			return nil, err
+		}
+	}
+	h, err := s.change(ctx, func(r auth.Realm) error { return r.AddUser(req.Name, password) })
+	return &pb.AuthUserAddResponse{Header: h}, err
+}
+
+// UserChangePassword sets a password, which ends the user's tokens and their streams. Unlike etcd, it also gives one to a user that has none.
+func (s *authService) UserChangePassword(ctx context.Context, req *pb.AuthUserChangePasswordRequest) (*pb.AuthUserChangePasswordResponse, error) {
+	password, err := s.cfg.Guard.NewPassword(ctx, req.Password)
+	if err != nil {
+		return nil, err
+	}
+	h, err := s.change(ctx, func(r auth.Realm) error {
+		u, err := r.User(req.Name)
+		if err == nil {
+			u.Password = password
+		}
+		return err
+	})
+	return &pb.AuthUserChangePasswordResponse{Header: h}, err
 }
 
 // UserDelete implements pb.AuthServer.
-func (s *authService) UserDelete(context.Context, *pb.AuthUserDeleteRequest) (*pb.AuthUserDeleteResponse, error) {
-	return nil, rpctypes.ErrGRPCUserNotFound
-}
-
-// UserChangePassword implements pb.AuthServer.
-func (s *authService) UserChangePassword(context.Context, *pb.AuthUserChangePasswordRequest) (*pb.AuthUserChangePasswordResponse, error) {
-	return nil, rpctypes.ErrGRPCUserNotFound
+func (s *authService) UserDelete(ctx context.Context, req *pb.AuthUserDeleteRequest) (*pb.AuthUserDeleteResponse, error) {
+	h, err := s.change(ctx, func(r auth.Realm) error { return r.DeleteUser(req.Name) })
+	return &pb.AuthUserDeleteResponse{Header: h}, err
 }
 
 // UserGrantRole implements pb.AuthServer.
-func (s *authService) UserGrantRole(context.Context, *pb.AuthUserGrantRoleRequest) (*pb.AuthUserGrantRoleResponse, error) {
-	return nil, rpctypes.ErrGRPCUserNotFound
+func (s *authService) UserGrantRole(ctx context.Context, req *pb.AuthUserGrantRoleRequest) (*pb.AuthUserGrantRoleResponse, error) {
+	h, err := s.change(ctx, func(r auth.Realm) error { return r.GrantRole(req.User, req.Role) })
+	return &pb.AuthUserGrantRoleResponse{Header: h}, err
 }
 
 // UserRevokeRole implements pb.AuthServer.
-func (s *authService) UserRevokeRole(context.Context, *pb.AuthUserRevokeRoleRequest) (*pb.AuthUserRevokeRoleResponse, error) {
-	return nil, rpctypes.ErrGRPCUserNotFound
+func (s *authService) UserRevokeRole(ctx context.Context, req *pb.AuthUserRevokeRoleRequest) (*pb.AuthUserRevokeRoleResponse, error) {
+	h, err := s.change(ctx, func(r auth.Realm) error { return r.RevokeRole(req.Name, req.Role) })
+	return &pb.AuthUserRevokeRoleResponse{Header: h}, err
 }
 
-// RoleGet implements pb.AuthServer.
-func (s *authService) RoleGet(context.Context, *pb.AuthRoleGetRequest) (*pb.AuthRoleGetResponse, error) {
-	return nil, rpctypes.ErrGRPCRoleNotFound
+// UserGet implements pb.AuthServer.
+func (s *authService) UserGet(ctx context.Context, req *pb.AuthUserGetRequest) (*pb.AuthUserGetResponse, error) {
+	r, h, err := s.read(ctx)
+	if err != nil {
+		return nil, err
+	}
+	u, err := r.User(req.Name)
+	return &pb.AuthUserGetResponse{Header: h, Roles: u.GetRoles()}, err
+}
+
+// UserList implements pb.AuthServer.
+func (s *authService) UserList(ctx context.Context, _ *pb.AuthUserListRequest) (*pb.AuthUserListResponse, error) {
+	r, h, err := s.read(ctx)
+	resp := &pb.AuthUserListResponse{Header: h}
+	for _, u := range r.GetUsers() {
+		resp.Users = append(resp.Users, u.Name)
+	}
+	return resp, err
+}
+
+// RoleAdd implements pb.AuthServer.
+func (s *authService) RoleAdd(ctx context.Context, req *pb.AuthRoleAddRequest) (*pb.AuthRoleAddResponse, error) {
+	h, err := s.change(ctx, func(r auth.Realm) error { return r.AddRole(req.Name) })
+	return &pb.AuthRoleAddResponse{Header: h}, err
 }
 
 // RoleDelete implements pb.AuthServer.
-func (s *authService) RoleDelete(context.Context, *pb.AuthRoleDeleteRequest) (*pb.AuthRoleDeleteResponse, error) {
-	return nil, rpctypes.ErrGRPCRoleNotFound
+func (s *authService) RoleDelete(ctx context.Context, req *pb.AuthRoleDeleteRequest) (*pb.AuthRoleDeleteResponse, error) {
+	h, err := s.change(ctx, func(r auth.Realm) error { return r.DeleteRole(req.Role) })
+	return &pb.AuthRoleDeleteResponse{Header: h}, err
 }
 
 // RoleGrantPermission implements pb.AuthServer.
-func (s *authService) RoleGrantPermission(context.Context, *pb.AuthRoleGrantPermissionRequest) (*pb.AuthRoleGrantPermissionResponse, error) {
-	return nil, rpctypes.ErrGRPCRoleNotFound
+func (s *authService) RoleGrantPermission(ctx context.Context, req *pb.AuthRoleGrantPermissionRequest) (*pb.AuthRoleGrantPermissionResponse, error) {
+	p := req.Perm
+	if p == nil || authpb.Permission_Type_name[int32(p.PermType)] == "" {
+		return nil, rpctypes.ErrGRPCPermissionNotGiven
+	}
+	g := &accesspb.Grant{Key: p.Key, RangeEnd: p.RangeEnd, Read: p.PermType != authpb.Permission_WRITE, Write: p.PermType != authpb.Permission_READ}
+	h, err := s.change(ctx, func(r auth.Realm) error { return r.GrantKeys(req.Name, g) })
+	return &pb.AuthRoleGrantPermissionResponse{Header: h}, err
 }
 
 // RoleRevokePermission implements pb.AuthServer.
-func (s *authService) RoleRevokePermission(context.Context, *pb.AuthRoleRevokePermissionRequest) (*pb.AuthRoleRevokePermissionResponse, error) {
-	return nil, rpctypes.ErrGRPCRoleNotFound
+func (s *authService) RoleRevokePermission(ctx context.Context, req *pb.AuthRoleRevokePermissionRequest) (*pb.AuthRoleRevokePermissionResponse, error) {
+	h, err := s.change(ctx, func(r auth.Realm) error { return r.RevokeKeys(req.Role, req.Key, req.RangeEnd) })
+	return &pb.AuthRoleRevokePermissionResponse{Header: h}, err
+}
+
+// RoleGet implements pb.AuthServer.
+func (s *authService) RoleGet(ctx context.Context, req *pb.AuthRoleGetRequest) (*pb.AuthRoleGetResponse, error) {
+	r, h, err := s.read(ctx)
+	if err != nil {
+		return nil, err
+	}
+	role, err := r.Role(req.Role)
+	if err != nil {
+		return nil, err
+	}
+	resp := &pb.AuthRoleGetResponse{Header: h}
+	if role.Name == auth.RootName {
+		resp.Perm = []*authpb.Permission{{PermType: authpb.Permission_READWRITE, RangeEnd: []byte{0}}}
+		return resp, nil
+	}
+	for _, g := range role.Grants {
+		p := &authpb.Permission{PermType: authpb.Permission_READWRITE, Key: g.Key, RangeEnd: g.RangeEnd}
+		if !g.Write {
+			p.PermType = authpb.Permission_READ
+		} else if !g.Read {
+			p.PermType = authpb.Permission_WRITE
+		}
+		resp.Perm = append(resp.Perm, p)
+	}
+	return resp, nil
+}
+
+// RoleList implements pb.AuthServer.
+func (s *authService) RoleList(ctx context.Context, _ *pb.AuthRoleListRequest) (*pb.AuthRoleListResponse, error) {
+	r, h, err := s.read(ctx)
+	resp := &pb.AuthRoleListResponse{Header: h}
+	for _, role := range r.GetRoles() {
+		resp.Roles = append(resp.Roles, role.Name)
+	}
+	return resp, err
 }

@@ -62,6 +62,9 @@ type encoded struct {
 	head    mem.SliceBuffer
 }
 
+// Len returns the size of the message, for the limit of bytes.
+func (e *encoded) Len() int { return e.message.Len() }
+
 // The fields of etcdserverpb.WatchResponse and ResponseHeader.
 const (
 	responseHeader, responseWatch, responseCreated, responseCanceled           = 1, 2, 3, 4

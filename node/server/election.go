@@ -41,12 +41,10 @@ func electionKV(kv *mvccpb.KeyValue) *electionpb.KeyValue {
 }
 
 // queueOf returns the lock queue of an elected leader.
-func (s *electionService) queueOf(ctx context.Context, l *electionpb.LeaderKey) (*lockQueue, error) {
-	c, err := s.queue(ctx, l.Name, l.Lease)
-	if err == nil {
-		c.key, c.createRev = l.Key, l.Rev
-	}
-	return c, err
+func (s *electionService) queueOf(ctx context.Context, l *electionpb.LeaderKey) *lockQueue {
+	c := s.queue(ctx, l.Name, l.Lease)
+	c.key, c.createRev = l.Key, l.Rev
+	return c
 }
 
 // Campaign waits until the lease's key is the oldest.
@@ -55,10 +53,7 @@ func (s *electionService) Campaign(ctx context.Context, req *electionpb.Campaign
 	if err != nil {
 		return nil, err
 	}
-	c, err := s.queue(ctx, req.Name, lease)
-	if err != nil {
-		return nil, err
-	}
+	c := s.queue(ctx, req.Name, lease)
 	header, was, owns, err := c.enqueue(ctx, req.Value)
 	if err == nil && was != nil && !bytes.Equal(was.Value, req.Value) {
 		header, err = c.proclaim(ctx, req.Value)
@@ -96,10 +91,7 @@ func (s *electionService) Proclaim(ctx context.Context, req *electionpb.Proclaim
 	if err != nil {
 		return nil, err
 	}
-	c, err := s.queueOf(ctx, req.Leader)
-	if err != nil {
-		return nil, err
-	}
+	c := s.queueOf(ctx, req.Leader)
 	c.lease = lease
 	header, err := c.proclaim(ctx, req.Value)
 	if err != nil {
@@ -113,10 +105,7 @@ func (s *electionService) Resign(ctx context.Context, req *electionpb.ResignRequ
 	if req.Leader == nil {
 		return nil, errLeaderMissing
 	}
-	c, err := s.queueOf(ctx, req.Leader)
-	if err != nil {
-		return nil, err
-	}
+	c := s.queueOf(ctx, req.Leader)
 	resp, err := c.resign(ctx)
 	if err != nil {
 		return nil, err
@@ -126,10 +115,7 @@ func (s *electionService) Resign(ctx context.Context, req *electionpb.ResignRequ
 
 // Leader returns the current leader's key and value.
 func (s *electionService) Leader(ctx context.Context, req *electionpb.LeaderRequest) (*electionpb.LeaderResponse, error) {
-	c, err := s.queue(ctx, req.Name, 0)
-	if err != nil {
-		return nil, err
-	}
+	c := s.queue(ctx, req.Name, 0)
 	resp, err := s.kv.rangeWithin(ctx, c.oldest())
 	switch {
 	case err != nil:
@@ -143,10 +129,7 @@ func (s *electionService) Leader(ctx context.Context, req *electionpb.LeaderRequ
 // Observe sends every leader and every value that a leader publishes, in order. It may miss a leader that resigned quickly.
 func (s *electionService) Observe(req *electionpb.LeaderRequest, stream grpc.ServerStreamingServer[electionpb.LeaderResponse]) error {
 	ctx := stream.Context()
-	c, err := s.queue(ctx, req.Name, 0)
-	if err != nil {
-		return err
-	}
+	c := s.queue(ctx, req.Name, 0)
 	send := func(h *pb.ResponseHeader, kv *mvccpb.KeyValue) error {
 		return stream.Send(&electionpb.LeaderResponse{Header: electionHeader(h), Kv: electionKV(kv)})
 	}

@@ -28,6 +28,7 @@ import (
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/watchhub"
+	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/ops"
 	"github.com/cairndb/cairn/node/router"
@@ -93,8 +94,15 @@ func newFakeNode() *fakeNode {
 }
 
 func (n *fakeNode) parts() Parts {
-	return Parts{Router: n, Leases: n.leases, Watches: n, Keyspaces: n, Members: n, Maintenance: n, Operations: n.operations, Store: n, Shards: &nodeshards.Shards{}}
+	return Parts{Router: n, Leases: n.leases, Watches: n, Keyspaces: n, Members: n, Maintenance: n, Operations: n.operations, Store: n, Shards: &nodeshards.Shards{},
+		Users: noUsers{}}
 }
+
+// noUsers is a cluster without users. The tests of package node have real ones.
+type noUsers struct{ Users }
+
+func (noUsers) Await(context.Context, *auth.Call) error { return nil }
+func (noUsers) Forget(context.Context) error            { return nil }
 
 // Bootstrap
 

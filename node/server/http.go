@@ -33,11 +33,11 @@ type web struct {
 // once.
 func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) error {
 	inner := bufconn.Listen(gatewayPipeBytes)
-	conn, err := grpc.NewClient("passthrough:///this-node",
+	conn, err := grpc.NewClient("passthrough:///this-node", append(forwardingCaller(),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return inner.DialContext(ctx) }),
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32), grpc.MaxCallSendMsgSize(math.MaxInt32)),
-	)
+	)...)
 	if err != nil {
 		return err
 	}
@@ -71,8 +71,11 @@ func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) 
 // handler limits the message itself.
 func bodyBytes(message int) int { return 2*message + transport.RequestOverheadBytes }
 
-// Serve serves a listener's connections until the server is stopped.
+// Serve serves a listener's connections until the server is stopped. It fails if a method declares no permission.
 func (s *Server) Serve(l net.Listener) error {
+	if _, err := s.methods(); err != nil {
+		return errors.Join(err, l.Close())
+	}
 	s.counts.registerMethods(s.Server)
 	if s.web.http == nil {
 		return s.Server.Serve(l)

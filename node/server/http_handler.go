@@ -11,6 +11,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/caller"
+	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/raftgroup"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -35,12 +37,15 @@ type HTTPConfig struct {
 	Keyspace func(port int) string
 	// Metrics serves /metrics.
 	Metrics http.Handler
-	Logger  *slog.Logger
+	// Authorize returns a handler that refuses callers without the permission.
+	Authorize func(route string, needs auth.Permissions, next http.Handler) http.Handler
+	Logger    *slog.Logger
 }
 
 // Validate returns an error if a field is missing.
 func (c *HTTPConfig) Validate() error {
-	if c.Conn == nil || c.Version == "" || c.Member == nil || c.Live == nil || c.HasLeader == nil || c.Alarms == nil || c.Keyspace == nil || c.Metrics == nil || c.Logger == nil {
+	if c.Conn == nil || c.Version == "" || c.Member == nil || c.Live == nil || c.HasLeader == nil || c.Alarms == nil || c.Keyspace == nil || c.Metrics == nil ||
+		c.Authorize == nil || c.Logger == nil {
 		return errors.New("HTTP handler: incomplete configuration")
 	}
 	return nil
@@ -52,6 +57,7 @@ func (c *HTTPConfig) Validate() error {
 // apply: admission, the choice of the keyspace, and time limits.
 type HTTPHandler struct {
 	http.Handler
+	routes                []string
 	healthy, unhealthy    atomic.Uint64
 	leader, leaderChanges atomic.Uint64 // of the default keyspace's first range
 }
@@ -69,8 +75,8 @@ func (h *HTTPHandler) OnReplicaChanged(c raftgroup.StateChange) {
 // LeaderChanges returns how often the leader of the default keyspace's first range has changed, as far as this node observed.
 func (h *HTTPHandler) LeaderChanges() uint64 { return h.leaderChanges.Load() }
 
-// NewHTTPHandler returns an HTTPHandler. It rejects requests that a browser sends for pages of other origins: there is no authentication to stop them, and the
-// browser may reach nodes that the page's server cannot. Programs send no origin and are not affected.
+// NewHTTPHandler returns an HTTPHandler. It rejects requests that a browser sends for pages of other origins: the browser would add its user's certificate, and
+// may reach nodes that the page's server cannot. Programs send no origin and are not affected.
 func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -81,20 +87,35 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	}
 	h := &HTTPHandler{}
 	mux := http.NewServeMux()
-	mux.Handle("/v3/", overWebSocket(gateway))
-	mux.HandleFunc("/version", get(cfg.version))
-	mux.Handle("/metrics", cfg.Metrics)
+	handle := func(route string, needs auth.Permissions, next http.Handler) {
+		h.routes = append(h.routes, route)
+		mux.Handle(route, cfg.Authorize(route, needs, next))
+	}
+	handle("/v3/", auth.Public, overWebSocket(gateway)) // each request becomes a call, which needs its own permission
+	handle("/version", auth.Public, get(cfg.version))
+	handle("/metrics", auth.Viewer, cfg.Metrics)
 	k := &checker{cfg: &cfg}
-	mux.HandleFunc("/health", get(h.health(k)))
-	k.install(mux, "livez", k.livez())
-	k.install(mux, "readyz", k.readyz())
+	probe := func(route string, f http.HandlerFunc) { handle(route, auth.Public, asAdmin(get(f))) }
+	probe("/health", h.health(k))
+	k.install(probe, "livez", k.livez())
+	k.install(probe, "readyz", k.readyz())
 	h.Handler = http.NewCrossOriginProtection().Handler(legacyPaths(mux))
 	return h, nil
 }
 
+// Routes returns the patterns of all paths that the handler serves.
+func (h *HTTPHandler) Routes() []string { return h.routes }
+
 // HealthChecks returns how often /health answered healthy and unhealthy.
 func (h *HTTPHandler) HealthChecks() (healthy, unhealthy uint64) {
 	return h.healthy.Load(), h.unhealthy.Load()
+}
+
+// asAdmin lets a health check make calls for which its caller has no permission. It reveals only whether they succeed.
+func asAdmin(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		next.ServeHTTP(w, r.WithContext(caller.NewContext(r.Context(), caller.Caller{Kind: caller.LocalAdmin})))
+	})
 }
 
 // legacyPaths serves the paths that clients of etcd 3.3 use.

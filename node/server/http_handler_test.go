@@ -24,6 +24,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/cairndb/cairn/node/auth"
+
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -88,9 +90,10 @@ func (n *grpcNode) serve(t *testing.T) http.Handler {
 	h, err := NewHTTPHandler(HTTPConfig{
 		Conn: conn, Version: "3.6.0", Member: func() bool { return !n.joining }, Live: func() error { return n.live },
 		HasLeader: func() bool { return !n.leaderless }, Alarms: func() []*pb.AlarmMember { return n.alarms },
-		Keyspace: func(port int) string { return map[int]string{7: "shards"}[port] },
-		Metrics:  http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "metrics\n") }),
-		Logger:   slog.New(slog.DiscardHandler),
+		Keyspace:  func(port int) string { return map[int]string{7: "shards"}[port] },
+		Metrics:   http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "metrics\n") }),
+		Authorize: func(_ string, _ auth.Permissions, next http.Handler) http.Handler { return next },
+		Logger:    slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -95,13 +95,13 @@ func (k *checker) serving(ctx context.Context) error {
 }
 
 // install serves the checks under a path, together and one by one.
-func (k *checker) install(mux *http.ServeMux, path string, checks []check) {
-	mux.HandleFunc("/"+path, get(func(w http.ResponseWriter, r *http.Request) {
+func (k *checker) install(handle func(string, http.HandlerFunc), path string, checks []check) {
+	handle("/"+path, func(w http.ResponseWriter, r *http.Request) {
 		excluded := r.URL.Query()["exclude"] // unknown checks are ignored: another version may have them
 		k.answer(w, r, path, slices.DeleteFunc(slices.Clone(checks), func(c check) bool { return slices.Contains(excluded, c.name) }))
-	}))
+	})
 	for _, c := range checks {
-		mux.HandleFunc("/"+path+"/"+c.name, get(func(w http.ResponseWriter, r *http.Request) { k.answer(w, r, path, []check{c}) }))
+		handle("/"+path+"/"+c.name, func(w http.ResponseWriter, r *http.Request) { k.answer(w, r, path, []check{c}) })
 	}
 }
 

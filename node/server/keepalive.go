@@ -32,10 +32,7 @@ type keepStream struct {
 // LeaseKeepAlive renews a lease for each message. Responses for leases of one range keep the order of the messages, except for expiring leases. As in etcd, the stream ends if a
 // lease cannot be answered in time.
 func (s *leaseService) LeaseKeepAlive(stream pb.Lease_LeaseKeepAliveServer) error {
-	leases, ks, err := s.leases(stream.Context())
-	if err != nil {
-		return err
-	}
+	leases, ks := s.leases(stream.Context())
 	work, ctx := errgroup.WithContext(stream.Context())
 	work.SetLimit(1 + leaseStreamQueue)
 	k := &keepStream{s: s, stream: stream, leases: leases, ks: ks, work: work}

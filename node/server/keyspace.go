@@ -7,36 +7,47 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/systable"
 )
 
-// keyspace returns the keyspace of a request: the one in its metadata, else the one of its listener, else `default`.
-func (c *services) keyspace(ctx context.Context) (base.KeyspaceID, error) {
+// keyspace returns the keyspace for which a call of etcd's API was admitted. Only Range and Watch may name one of Cairn's own.
+func (c *services) keyspace(ctx context.Context) base.KeyspaceID { return passOf(ctx).Keyspace }
+
+// keyspaceName returns the keyspace that a request names: in its metadata, else by its listener, else `default`.
+func (c *services) keyspaceName(ctx context.Context) string {
 	if names := metadata.ValueFromIncomingContext(ctx, base.KeyspaceHeader); len(names) > 0 {
-		return c.node().Keyspaces.Find(ctx, names[len(names)-1])
-	}
-	if len(c.Bound) == 0 {
-		return base.KeyspaceDefault, nil
+		return names[len(names)-1]
 	}
 	if p, ok := peer.FromContext(ctx); ok && p.LocalAddr != nil {
 		if name, ok := c.Bound[portOf(p.LocalAddr)]; ok {
-			return c.node().Keyspaces.Find(ctx, name)
+			return name
 		}
 	}
-	return base.KeyspaceDefault, nil
+	return base.KeyspaceDefault.String()
 }
 
-// keyspaceToRead is keyspace for Range and Watch, which can also read Cairn's own keyspaces.
-func (c *services) keyspaceToRead(ctx context.Context) (base.KeyspaceID, error) {
-	if names := metadata.ValueFromIncomingContext(ctx, base.KeyspaceHeader); len(names) > 0 {
-		for ks := base.KeyspaceRoot; ks < base.KeyspaceDefault; ks++ {
-			if ks.String() == names[len(names)-1] {
-				return ks, nil
-			}
-		}
+// findKeyspace returns the id of a keyspace of clients. An empty name is `default`.
+func (c *services) findKeyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
+	if name == "" || name == base.KeyspaceDefault.String() {
+		return base.KeyspaceDefault, nil
 	}
-	return c.keyspace(ctx)
+	return c.node().Keyspaces.Find(ctx, name)
+}
+
+// hideSecrets ends a span of etcd's API before the records of `sys` that hold secrets. It refuses one that starts there.
+func hideSecrets(ks base.KeyspaceID, key []byte, rangeEnd *[]byte) error {
+	switch end := string(*rangeEnd); {
+	case ks != base.KeyspaceSys:
+	case string(key) >= systable.SecretPrefix:
+		return rpctypes.ErrGRPCPermissionDenied
+	case end == "\x00" || end > systable.SecretPrefix:
+		*rangeEnd = []byte(systable.SecretPrefix)
+	}
+	return nil
 }
 
 // keyspaceToWrite is keyspace for a write, which an alarm may forbid. grows tells whether the write adds data.
@@ -44,7 +55,7 @@ func (c *services) keyspaceToWrite(ctx context.Context, grows bool) (base.Keyspa
 	if err := c.node().Maintenance.Admit(grows); err != nil {
 		return 0, err
 	}
-	return c.keyspace(ctx)
+	return c.keyspace(ctx), nil
 }
 
 func portOf(a net.Addr) int {
@@ -73,6 +84,9 @@ func (s *clusterService) DropKeyspace(ctx context.Context, req *clusterpb.DropKe
 		}
 	}
 	n, err := s.cfg.node().Keyspaces.Drop(ctx, req.Name)
+	if err == nil {
+		_ = s.cfg.node().Users.Forget(ctx) // on failure they stay, without effect, until the next drop
+	}
 	return &clusterpb.DropKeyspaceResponse{Ranges: uint64(n)}, err
 }
 

@@ -25,8 +25,8 @@ func (s *kvService) Range(ctx context.Context, req *pb.RangeRequest) (*pb.RangeR
 	if err := eval.CheckRange(req); err != nil {
 		return nil, err
 	}
-	ks, err := s.cfg.keyspaceToRead(ctx)
-	if err != nil {
+	ks := s.cfg.keyspace(ctx)
+	if err := hideSecrets(ks, req.Key, &req.RangeEnd); err != nil {
 		return nil, err
 	}
 	resp, err := s.cfg.node().Router.Range(ctx, ks, req)
@@ -84,10 +84,7 @@ func (s *kvService) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnRespons
 	if err := eval.CheckTxn(req, s.cfg.evalLimits()); err != nil {
 		return nil, err
 	}
-	ks, err := s.cfg.keyspace(ctx)
-	if err != nil {
-		return nil, err
-	}
+	ks := s.cfg.keyspace(ctx)
 	resp, err := s.txn(ctx, ks, req)
 	if err != nil {
 		return nil, err

@@ -28,7 +28,7 @@ func (s *Server) Reserve(descs ...*grpc.ServiceDesc) {
 		s.late[desc.ServiceName] = late
 		reserved := grpc.ServiceDesc{ServiceName: desc.ServiceName, Metadata: desc.Metadata}
 		for _, m := range desc.Methods {
-			reserved.Methods = append(reserved.Methods, grpc.MethodDesc{MethodName: m.MethodName, Handler: late.method(m.MethodName)})
+			reserved.Methods = append(reserved.Methods, grpc.MethodDesc{MethodName: m.MethodName, Handler: s.screened(desc, m.MethodName, late.method(m.MethodName))})
 		}
 		for _, st := range desc.Streams {
 			reserved.Streams = append(reserved.Streams, grpc.StreamDesc{
@@ -39,7 +39,18 @@ func (s *Server) Reserve(descs ...*grpc.ServiceDesc) {
 	}
 }
 
-func (l *lateService) method(name string) func(any, context.Context, func(any) error, grpc.UnaryServerInterceptor) (any, error) {
+// screened checks the caller before a handler. The transport replaces the interceptor of its unary methods, which are for nodes only.
+func (s *Server) screened(desc *grpc.ServiceDesc, name string, handler grpc.MethodHandler) grpc.MethodHandler {
+	method := "/" + desc.ServiceName + "/" + name
+	return func(impl any, ctx context.Context, decode func(any) error, i grpc.UnaryServerInterceptor) (any, error) {
+		if _, err := s.screen(ctx, method, nil); err != nil {
+			return nil, err
+		}
+		return handler(impl, ctx, decode, i)
+	}
+}
+
+func (l *lateService) method(name string) grpc.MethodHandler {
 	return func(_ any, ctx context.Context, decode func(any) error, i grpc.UnaryServerInterceptor) (any, error) {
 		methods := l.methods.Load()
 		if methods == nil {

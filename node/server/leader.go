@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -30,10 +31,7 @@ func (s *Server) checkLeader(ctx context.Context, req any) error {
 	if !requiresLeader(ctx) {
 		return nil
 	}
-	ks, err := s.cfg.keyspace(ctx)
-	if err != nil {
-		return err
-	}
+	ks := cmp.Or(s.cfg.keyspace(ctx), base.KeyspaceDefault) // logging in is admitted without one
 	if !s.led(ks, leaderKey(req), nil) {
 		return rpctypes.ErrGRPCNoLeader
 	}
@@ -54,18 +52,15 @@ func leaderKey(req any) []byte {
 
 // guard returns a context that is cancelled when a call that requires a leader has lost it. req is nil for a stream. release must be
 // called.
-func (s *Server) guard(ctx context.Context, req any) (guarded context.Context, release func(), err error) {
+func (s *Server) guard(ctx context.Context, req any) (guarded context.Context, release func()) {
 	if !requiresLeader(ctx) {
-		return ctx, func() {}, nil
+		return ctx, func() {}
 	}
-	ks, err := s.cfg.keyspace(ctx)
-	if err != nil {
-		return nil, nil, err
-	}
+	ks := s.cfg.keyspace(ctx)
 	key := leaderKey(req)
 	guarded, cancel := context.WithCancelCause(ctx)
 	remove := s.guards.add(s, &guard{end: cancel, led: func(known map[base.KeyspaceID]bool) bool { return s.led(ks, key, known) }})
-	return guarded, func() { remove(); cancel(nil) }, nil
+	return guarded, func() { remove(); cancel(nil) }
 }
 
 // led reports whether the range that holds key has a leader. known holds the answers of one pass, and may be nil.

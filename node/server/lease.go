@@ -21,12 +21,8 @@ type leaseService struct {
 }
 
 // leases returns the leases, and the request's keyspace.
-func (s *leaseService) leases(ctx context.Context) (Leases, base.KeyspaceID, error) {
-	ks, err := s.cfg.keyspace(ctx)
-	if err != nil {
-		return nil, 0, err
-	}
-	return s.cfg.node().Leases, ks, nil
+func (s *leaseService) leases(ctx context.Context) (Leases, base.KeyspaceID) {
+	return s.cfg.node().Leases, s.cfg.keyspace(ctx)
 }
 
 func (s *leaseService) header(ks base.KeyspaceID, revision int64) *pb.ResponseHeader {
@@ -39,10 +35,7 @@ func (s *leaseService) LeaseGrant(ctx context.Context, req *pb.LeaseGrantRequest
 	if err != nil {
 		return nil, err
 	}
-	leases, ks, err := s.leases(ctx)
-	if err != nil {
-		return nil, err
-	}
+	leases, ks := s.leases(ctx)
 	if err := s.cfg.node().Maintenance.Admit(true); err != nil {
 		return nil, err // as in etcd, because the lease is stored
 	}
@@ -69,10 +62,7 @@ func grantLease(ctx context.Context, leases Leases, ks base.KeyspaceID, id, ttl 
 
 // LeaseRevoke revokes a lease and deletes its keys.
 func (s *leaseService) LeaseRevoke(ctx context.Context, req *pb.LeaseRevokeRequest) (*pb.LeaseRevokeResponse, error) {
-	leases, ks, err := s.leases(ctx)
-	if err != nil {
-		return nil, err
-	}
+	leases, ks := s.leases(ctx)
 	if err := s.cfg.node().Maintenance.Admit(false); err != nil {
 		return nil, err
 	}
@@ -85,10 +75,7 @@ func (s *leaseService) LeaseRevoke(ctx context.Context, req *pb.LeaseRevokeReque
 
 // LeaseTimeToLive returns the remaining time of a lease and, on request, its keys. The TTL of a missing lease is -1.
 func (s *leaseService) LeaseTimeToLive(ctx context.Context, req *pb.LeaseTimeToLiveRequest) (*pb.LeaseTimeToLiveResponse, error) {
-	leases, ks, err := s.leases(ctx)
-	if err != nil {
-		return nil, err
-	}
+	leases, ks := s.leases(ctx)
 	a, err := leases.TimeToLive(ctx, ks, req.ID)
 	if err != nil {
 		return nil, err
@@ -106,10 +93,7 @@ func (s *leaseService) LeaseTimeToLive(ctx context.Context, req *pb.LeaseTimeToL
 
 // LeaseLeases lists the leases of the keyspace in the order of expiry.
 func (s *leaseService) LeaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest) (*pb.LeaseLeasesResponse, error) {
-	leases, ks, err := s.leases(ctx)
-	if err != nil {
-		return nil, err
-	}
+	leases, ks := s.leases(ctx)
 	ids, revision, err := leases.List(ctx, ks)
 	if err != nil {
 		return nil, err

@@ -24,10 +24,7 @@ func (s *lockService) Lock(ctx context.Context, req *lockpb.LockRequest) (*lockp
 	if err != nil {
 		return nil, err
 	}
-	c, err := s.queue(ctx, req.Name, lease)
-	if err != nil {
-		return nil, err
-	}
+	c := s.queue(ctx, req.Name, lease)
 	header, _, owns, err := c.enqueue(ctx, nil)
 	if err == nil && !owns {
 		header, err = c.waitOwned(ctx)

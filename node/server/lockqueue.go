@@ -41,13 +41,9 @@ var (
 )
 
 // queue returns the lock queue with this name in the request's keyspace.
-func (s *queueService) queue(ctx context.Context, name []byte, lease int64) (*lockQueue, error) {
-	ks, err := s.cfg.keyspace(ctx)
-	if err != nil {
-		return nil, err
-	}
+func (s *queueService) queue(ctx context.Context, name []byte, lease int64) *lockQueue {
 	prefix := append(name[:len(name):len(name)], '/')
-	return &lockQueue{kv: &s.kv, ks: ks, prefix: prefix, lease: lease, key: fmt.Appendf(nil, "%s%x", prefix, lease)}, nil
+	return &lockQueue{kv: &s.kv, ks: s.cfg.keyspace(ctx), prefix: prefix, lease: lease, key: fmt.Appendf(nil, "%s%x", prefix, lease)}
 }
 
 // queueService is shared by the services for locks and elections.

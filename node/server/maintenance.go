@@ -30,10 +30,7 @@ type maintenanceService struct {
 // Status describes the first range of the request's keyspace, which is the only one of a single keyspace, from this node's replica. A node without a
 // replica still serves clients, and describes the range as its leader sees it.
 func (s *maintenanceService) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
-	ks, err := s.cfg.keyspace(ctx)
-	if err != nil {
-		return nil, err
-	}
+	ks := s.cfg.keyspace(ctx)
 	total, inUse := s.cfg.node().Store.DiskUsage()
 	resp := &pb.StatusResponse{Header: s.cfg.header(ctx, ks), Version: EtcdVersion, StorageVersion: EtcdVersion,
 		DbSize: total, DbSizeInUse: inUse, DbSizeQuota: s.cfg.node().Maintenance.Quota(), DowngradeInfo: &pb.DowngradeInfo{}}
@@ -96,10 +93,7 @@ func (c *services) remoteReplica(ctx context.Context, r *metapb.RangeDescriptor)
 
 // MoveLeader transfers the leadership of a single keyspace's range. As in etcd, only the leader accepts it.
 func (s *maintenanceService) MoveLeader(ctx context.Context, req *pb.MoveLeaderRequest) (*pb.MoveLeaderResponse, error) {
-	ks, err := s.cfg.keyspace(ctx)
-	if err != nil {
-		return nil, err
-	}
+	ks := s.cfg.keyspace(ctx)
 	if ks.Splits() {
 		return nil, status.Error(codes.FailedPrecondition,
 			"etcdserver: the keyspace is sharded, and each of its ranges has its own leader: use cairn range transfer")
@@ -116,6 +110,7 @@ func (s *maintenanceService) MoveLeader(ctx context.Context, req *pb.MoveLeaderR
 	if _, err := m.MayTransfer(ctx, id, to); err != nil {
 		return nil, err // the target is drained
 	}
+	var err error
 	if to != own {
 		err = m.Transfer(ctx, id, to)
 	}
@@ -124,10 +119,7 @@ func (s *maintenanceService) MoveLeader(ctx context.Context, req *pb.MoveLeaderR
 
 // Defragment reclaims disk space on this node. Unlike etcd's, it does not block requests.
 func (s *maintenanceService) Defragment(ctx context.Context, _ *pb.DefragmentRequest) (*pb.DefragmentResponse, error) {
-	ks, err := s.cfg.keyspace(ctx)
-	if err != nil {
-		return nil, err
-	}
+	ks := s.cfg.keyspace(ctx)
 	if err := s.cfg.node().Maintenance.Defragment(ctx, ks); err != nil {
 		return nil, err
 	}
@@ -136,10 +128,7 @@ func (s *maintenanceService) Defragment(ctx context.Context, _ *pb.DefragmentReq
 
 // HashKV hashes the request's keyspace at a revision, using this node's replicas where it has them, and otherwise those of other nodes.
 func (s *maintenanceService) HashKV(ctx context.Context, req *pb.HashKVRequest) (*pb.HashKVResponse, error) {
-	ks, err := s.cfg.keyspace(ctx)
-	if err != nil {
-		return nil, err
-	}
+	ks := s.cfg.keyspace(ctx)
 	resp, err := s.cfg.node().Maintenance.HashKV(ctx, ks, req.Revision)
 	if err != nil {
 		return nil, err

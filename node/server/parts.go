@@ -10,12 +10,14 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/ops"
@@ -31,6 +33,7 @@ type Parts struct {
 	Watches     Watches
 	Keyspaces   Keyspaces
 	Members     Members
+	Users       Users
 	Maintenance Maintenance
 	Operations  *ops.Manager
 	Store       Store
@@ -87,6 +90,15 @@ type Members interface {
 	// MayServe returns why clients must not be served now, or nil. AwaitService waits until it returns nil, or ctx ends.
 	MayServe() error
 	AwaitService(context.Context) error
+}
+
+// Users keeps the users and roles of keyspaces, and those of the cluster. auth.Store implements it.
+type Users interface {
+	Await(context.Context, *auth.Call) error
+	Realm(context.Context, base.KeyspaceID) (auth.Realm, error)
+	Realms(context.Context) ([]*accesspb.Realm, error)
+	Change(ctx context.Context, ks base.KeyspaceID, edit func(auth.Realm) error) error
+	Forget(context.Context) error
 }
 
 // Maintenance limits the size of the store and reads whole keyspaces. maintenance.Maintenance implements it.

@@ -31,8 +31,8 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 		}
 		return sendChunks(out, resp.Kvs, &pb.RangeResponse{Header: resp.Header, More: resp.More, Count: resp.Count})
 	}
-	ks, err := s.cfg.keyspaceToRead(out.Context())
-	if err != nil {
+	ks := s.cfg.keyspace(out.Context())
+	if err := hideSecrets(ks, req.Key, &req.RangeEnd); err != nil {
 		return err
 	}
 	r := &rangeStream{s: s, ks: ks, out: out, page: proto.CloneOf(req), limit: req.Limit}

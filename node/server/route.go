@@ -46,10 +46,7 @@ func (c *services) setRouteTrailer(ctx context.Context, req any) {
 	if !asks || !keyed || ctx.Err() != nil {
 		return
 	}
-	ks, err := c.keyspace(ctx) // resolved by the handler just before
-	if err != nil {
-		return
-	}
+	ks := c.keyspace(ctx)
 	if r := c.newerRoute(ks, key, id, gen); r != nil {
 		if raw, err := proto.Marshal(r); err == nil {
 			_ = grpc.SetTrailer(ctx, metadata.Pairs(base.RouteTrailer, string(raw))) // fails if the client has gone

@@ -20,12 +20,14 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/ops"
 	"github.com/cairndb/cairn/transport"
@@ -37,6 +39,8 @@ type Config struct {
 	Dial      membership.Dialer // connects to other nodes for the cluster status
 	Acceptor  Acceptor          // nil: all callers are insecure
 	Logger    *slog.Logger
+	// Guard admits calls. Default: one that knows no users.
+	Guard *auth.Guard
 	// Bound maps listener ports to the keyspace of clients that name none.
 	Bound map[int]string
 
@@ -54,6 +58,9 @@ func (c *Config) EnsureDefaults() {
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
+	}
+	if c.Guard == nil {
+		c.Guard = auth.NewGuard(c.Logger)
 	}
 	c.MaxRequestBytes = cmp.Or(c.MaxRequestBytes, eval.MaxRequestBytes)
 	c.MaxTxnOps = cmp.Or(c.MaxTxnOps, eval.MaxTxnOps)
@@ -82,6 +89,8 @@ type Server struct {
 	late   map[string]*lateService // by name
 	calls  *calls
 	counts counts
+	// methods returns the permissions by full method name. It is first called by Serve, when all services are registered.
+	methods func() (map[string]*auth.Method, error)
 
 	traffic traffic
 	web     web
@@ -104,6 +113,7 @@ func NewServer(cfg Config) (*Server, error) {
 	}
 	s := &Server{cfg: &services{Config: cfg, provided: make(chan struct{})}, late: make(map[string]*lateService), health: health.NewServer(), calls: newCalls(),
 		ending: make(chan struct{}), door: newDoorway(cfg.Acceptor)}
+	s.methods = sync.OnceValues(s.declareMethods)
 	s.plans.New = func() any { return newPlan(&s.last) }
 	// A frame between nodes may be larger than a client's request. The handler limits the latter, so that the client gets etcd's error.
 	maxRecv := max(cfg.MaxRequestBytes, base.MaxFrameBytes) + transport.RequestOverheadBytes
@@ -140,6 +150,7 @@ func (s *Server) register() {
 	lockpb.RegisterLockServer(s.Server, &lockService{queueService: queues})
 	electionpb.RegisterElectionServer(s.Server, &electionService{queueService: queues})
 	clusterpb.RegisterClusterServer(s.Server, &clusterService{cfg: s.cfg})
+	accesspb.RegisterUsersServer(s.Server, &usersService{cfg: s.cfg})
 	recoverypb.RegisterRecoveryServer(s.Server, &recoveryService{cfg: s.cfg, streams: &s.streams})
 	healthpb.RegisterHealthServer(s.Server, s.health)
 	reflection.Register(s.Server)
@@ -155,7 +166,7 @@ func (s *Server) Provide(p Parts) {
 func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTPHandler, err error) {
 	err = s.AlsoHTTP(func(conn *grpc.ClientConn) (http.Handler, error) {
 		h, err = NewHTTPHandler(HTTPConfig{
-			Conn: conn, Version: EtcdVersion, Live: live, Metrics: metrics, Logger: s.cfg.Logger,
+			Conn: conn, Version: EtcdVersion, Live: live, Metrics: metrics, Authorize: s.authorizeHTTP, Logger: s.cfg.Logger,
 			Member:    func() bool { return s.cfg.Identity().ClusterID != 0 },
 			HasLeader: func() bool { return s.cfg.hasLeader(base.KeyspaceDefault, nil) },
 			Alarms: func() []*pb.AlarmMember {

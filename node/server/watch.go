@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/watchhub"
+	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/watch"
 )
 
@@ -28,14 +30,12 @@ type watchService struct {
 func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.WatchResponse]) error {
 	ctx := stream.Context()
 	cfg := s.s.cfg
-	ks, err := cfg.keyspaceToRead(ctx)
-	if err != nil {
-		return err
-	}
-	w := &watchStream{s: s.s, stream: stream, ks: ks, ended: make(chan struct{}), roomFreed: make(chan struct{}, 1), leader: requiresLeader(ctx)}
+	ks := cfg.keyspace(ctx)
+	w := &watchStream{s: s.s, stream: stream, pass: passOf(ctx), ks: ks, ended: make(chan struct{}), roomFreed: make(chan struct{}, 1), leader: requiresLeader(ctx)}
 	if w.leader && !ks.Splits() && !cfg.hasLeader(ks, nil) {
 		return rpctypes.ErrGRPCNoLeader
 	}
+	var err error
 	if w.nodeStream, err = cfg.node().Watches.Open(w); err != nil {
 		return err
 	}
@@ -69,6 +69,7 @@ func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb
 type watchStream struct {
 	s          *Server
 	stream     grpc.BidiStreamingServer[pb.WatchRequest, pb.WatchResponse]
+	pass       *auth.Pass
 	ks         base.KeyspaceID
 	nodeStream watch.Stream
 	ended      chan struct{} // closed when the node ends the stream, after err is set
@@ -96,6 +97,10 @@ func (w *watchStream) receive() error {
 		case errors.Is(err, io.EOF):
 			<-w.stream.Context().Done() // the client sends no more requests, but still receives
 			return w.stream.Context().Err()
+		case errors.Is(err, rpctypes.ErrGRPCPermissionDenied):
+			_ = w.pass.AddWatch() // the refusal ends it
+			w.refuse(rpctypes.ErrGRPCPermissionDenied)
+			continue
 		case err != nil:
 			return err
 		}
@@ -136,7 +141,16 @@ func (w *watchStream) waitForRoom() bool {
 	}
 }
 
+// refuse answers a request to create a watch, in its turn and in etcd's form.
+func (w *watchStream) refuse(why error) {
+	w.nodeStream.Create(0, watchhub.Spec{Keyspace: w.ks, Refusal: ToStatus(why).Error()})
+}
+
 func (w *watchStream) create(r *pb.WatchCreateRequest) {
+	if err := cmp.Or(w.pass.AddWatch(), hideSecrets(w.ks, r.Key, &r.RangeEnd)); err != nil {
+		w.refuse(err)
+		return
+	}
 	spec := watchhub.Spec{
 		Keyspace: w.ks, Start: r.Key, From: base.Revision(r.StartRevision), PrevKV: r.PrevKv, Progress: r.ProgressNotify, Fragment: r.Fragment,
 		NoPut: slices.Contains(r.Filters, pb.WatchCreateRequest_NOPUT), NoDelete: slices.Contains(r.Filters, pb.WatchCreateRequest_NODELETE),
@@ -176,6 +190,9 @@ func (w *watchStream) Outs(outs []watchhub.Out) {
 	w.queue = append(w.queue, outs...)
 	for i := range outs {
 		w.queued += outs[i].Bytes
+		if outs[i].Kind == watchhub.Canceled {
+			w.pass.DropWatch()
+		}
 	}
 }
 

@@ -1,0 +1,175 @@
+package auth
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"path"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/internal/caller"
+)
+
+// audit records who did what, from where, and with which outcome: in the log with the message "audit", and as events.
+type audit struct {
+	log    *slog.Logger
+	events atomic.Pointer[func(*eventpb.Event)] // nil before the node has joined a cluster
+
+	mu              sync.Mutex
+	calls, refusals allowance
+	recorded        map[refusal]time.Time
+	omitted         int // refusals since the last one that was recorded
+}
+
+// refusal is what makes refusals the same.
+type refusal struct {
+	caller, method, reason string
+	host                   netip.Addr
+}
+
+// auditedFields lists the fields of requests that a record shows. They name things; all others may hold values or secrets.
+var auditedFields = []protoreflect.Name{
+	"name", "user", "role", "keyspace", "key", "range_end", "perm", "permType", "revision", "ID", "targetID", "action", "alarm", "change", "dry_run", "force",
+	"node_id", "node_ids", "to_node", "range_id", "op_id", "operation", "kind", "nodes", "shard", "group", "hold_micros", "node", "address",
+	"limits", "requests_per_second", "bytes_per_second", "streams", "watches",
+}
+
+func newAudit(log *slog.Logger) *audit {
+	return &audit{log: log, recorded: make(map[refusal]time.Time)}
+}
+
+// called records a call that has ended.
+func (a *audit) called(p *Pass, err error) {
+	switch {
+	case p.needs == Keys:
+		if p.login != nil || p.Caller.Kind == caller.User {
+			a.write(p, slog.LevelDebug, status.Code(err).String()) // too many for the events, or for a normal log
+		}
+	case isAudited(p):
+		outcome := status.Code(err).String() // not the message, which may quote the request
+		a.write(p, slog.LevelInfo, outcome)
+		a.mu.Lock()
+		within := spend(&a.calls)
+		a.mu.Unlock()
+		if within {
+			a.record(p, eventpb.Kind_KIND_CALLED, outcome)
+		}
+	}
+}
+
+// isAudited reports whether a call changes the cluster or its users, or takes data out of it. On a plain connection, where most callers have no
+// name, only changes of users count.
+func isAudited(p *Pass) bool {
+	service, method := path.Split(p.Method.Name)
+	if p.Caller.Kind == caller.Insecure && p.login == nil && !strings.HasSuffix(service, ".Auth/") && !strings.HasSuffix(service, ".Users/") {
+		return false
+	}
+	if p.Method.Name == clusterpb.Cluster_Join_FullMethodName {
+		return true
+	}
+	return p.needs&^(Root|Operator|Admin) == 0 && !strings.Contains(method, "List") && !strings.Contains(method, "Get")
+}
+
+// refused records a refusal, unless it repeats a recent one or is part of a flood. The next record counts those.
+func (a *audit) refused(p *Pass, err error) {
+	reason, _, _ := strings.Cut(strings.TrimPrefix(status.Convert(err).Message(), "etcdserver: "), ": ")
+	r, now := refusal{p.who(), p.Method.Name, reason, hostOf(p.Caller.Address)}, time.Now()
+	a.mu.Lock()
+	if at, ok := a.recorded[r]; ok && now.Sub(at) < repeatInterval || !spend(&a.refusals) {
+		a.omitted++
+		a.mu.Unlock()
+		return
+	}
+	if len(a.recorded) >= rememberedRefusals {
+		clear(a.recorded)
+	}
+	if a.omitted > 0 {
+		reason += fmt.Sprintf(" (after %d refusals that were not recorded)", a.omitted)
+	}
+	a.recorded[r], a.omitted = now, 0
+	a.mu.Unlock()
+	a.write(p, slog.LevelWarn, reason)
+	a.record(p, eventpb.Kind_KIND_DENIED, reason)
+}
+
+// spend takes one record from an allowance, and reports whether there was one.
+func spend(a *allowance) bool {
+	now := monotonic()
+	if a.wait(now, auditBurst*auditInterval) > 0 {
+		return false
+	}
+	a.take(now, auditInterval)
+	return true
+}
+
+func (a *audit) write(p *Pass, level slog.Level, outcome string) {
+	if ctx := context.Background(); a.log.Enabled(ctx, level) {
+		a.log.Log(ctx, level, "audit", "caller", p.who(), "address", p.Caller.Address, "method", p.Method.Name, "keyspace", p.keyspaceName,
+			"request", describe(p.Request), "outcome", outcome)
+	}
+}
+
+func (a *audit) record(p *Pass, kind eventpb.Kind, outcome string) {
+	if record := a.events.Load(); record != nil {
+		what := strings.TrimSpace(path.Base(p.Method.Name) + " " + describe(p.Request))
+		(*record)(&eventpb.Event{Kind: kind, Caller: p.who(), CallerAddress: p.Caller.Address, Group: p.keyspaceName, Message: what + ": " + outcome})
+	}
+}
+
+// who names the caller.
+func (p *Pass) who() string {
+	if p.login != nil {
+		return "user " + p.login.Name + " (password)"
+	}
+	return p.Caller.String()
+}
+
+// describe returns the auditedFields of a request, such as: user="alice" role="admin".
+func describe(req any) string {
+	msg, ok := req.(proto.Message)
+	if !ok {
+		return ""
+	}
+	m := msg.ProtoReflect()
+	var parts []string
+	for i := range m.Descriptor().Fields().Len() {
+		f := m.Descriptor().Fields().Get(i)
+		if !m.Has(f) || !slices.Contains(auditedFields, f.Name()) || f.IsMap() {
+			continue
+		}
+		switch v := m.Get(f); {
+		case f.IsList():
+			for j := range min(v.List().Len(), maxAuditItems) {
+				parts = append(parts, describeField(f, v.List().Get(j)))
+			}
+		default:
+			parts = append(parts, describeField(f, v))
+		}
+	}
+	return strings.Join(parts, " ")
+}
+
+func describeField(f protoreflect.FieldDescriptor, v protoreflect.Value) string {
+	switch f.Kind() {
+	case protoreflect.MessageKind:
+		return fmt.Sprintf("%s={%s}", f.Name(), describe(v.Message().Interface()))
+	case protoreflect.StringKind, protoreflect.BytesKind:
+		return fmt.Sprintf("%s=%.*q", f.Name(), maxAuditValue, v.Interface())
+	case protoreflect.EnumKind:
+		if e := f.Enum().Values().ByNumber(v.Enum()); e != nil {
+			return fmt.Sprintf("%s=%s", f.Name(), e.Name())
+		}
+	}
+	return fmt.Sprintf("%s=%v", f.Name(), v)
+}

@@ -1,0 +1,274 @@
+package auth
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/caller"
+)
+
+// Guard admits the calls of one node. It knows no users until a Store gives it the rules. It is safe for concurrent use.
+type Guard struct {
+	rules  atomic.Pointer[rules]
+	logins *logins
+	meters sync.Map // of *meter, by meterKey
+	audit  *audit
+
+	mu      sync.Mutex
+	lasting map[*Pass]struct{}
+}
+
+// Call is a call that asks for admission.
+type Call struct {
+	Method *Method
+	Caller caller.Caller
+	// Request is nil for a stream.
+	Request any
+	// Token is what the client got from Login, or empty.
+	Token string
+	// Keyspaces is needed for etcd's API.
+	Keyspaces Keyspaces
+}
+
+// Keyspaces is what a guard asks about the data of a call.
+type Keyspaces interface {
+	// KeyspaceOf returns the keyspace of the call with this context, and its name.
+	KeyspaceOf(context.Context, *Method) (base.KeyspaceID, string, error)
+	// LeaseKeys returns the keys of a lease, and whether it exists.
+	LeaseKeys(ctx context.Context, ks base.KeyspaceID, id int64) (keys [][]byte, exists bool, err error)
+}
+
+// Pass is the admission of a call.
+type Pass struct {
+	Call
+	// Keyspace is Cluster outside etcd's API.
+	Keyspace     base.KeyspaceID
+	keyspaceName string
+
+	guard  *Guard
+	login  *user                    // the owner of the token
+	needs  Permissions              // of the request
+	held   *rules                   // wait for this call when they are replaced; nil: they do not
+	cancel context.CancelCauseFunc  // of a lasting call
+	now    atomic.Pointer[decision] // changes with the rules while the call is lasting
+	first  decision
+	meters [2]*meter // of the user and of the keyspace; nil: none
+
+	watches atomic.Int64
+}
+
+// decision is the access of a call, and the rules that it follows from.
+type decision struct {
+	access
+	rules *rules
+}
+
+// ErrReduced ends a lasting call whose caller has lost a permission. It is Unavailable, so that clients open the stream again. They then get what they are
+// still permitted, and a refusal for the rest.
+var ErrReduced = status.Error(codes.Unavailable, "etcdserver: the caller's permissions have changed")
+
+var errNoCertificate = status.Error(codes.Unauthenticated, "this call needs a client certificate: an admin issues one with cairn user add")
+
+// NewGuard returns a guard that writes the audit trail to log.
+func NewGuard(log *slog.Logger) *Guard {
+	g := &Guard{logins: newLogins(), audit: newAudit(log), lasting: make(map[*Pass]struct{})}
+	g.rules.Store(newRules(nil))
+	return g
+}
+
+// RecordEvents makes the guard pass the audit trail to record as well.
+func (g *Guard) RecordEvents(record func(*eventpb.Event)) { g.audit.events.Store(&record) }
+
+// Screen refuses a call that no rules could admit. It comes first, so that a stranger learns nothing about the state of the node, and causes no work.
+// For a method that only nodes may call, it is the whole check.
+func (g *Guard) Screen(c *Call) error {
+	most := ofAdmin
+	switch c.Caller.Kind {
+	case caller.Node, caller.Insecure:
+		return nil
+	case caller.User, caller.LocalAdmin:
+	case caller.Joiner:
+		most = Public | Joiner
+	default:
+		if most = Public; c.Method.Etcd && c.Token != "" {
+			most = ofRoot
+		}
+	}
+	if most&c.Method.Needs != 0 {
+		return nil
+	}
+	p := Pass{Call: *c, guard: g, needs: c.Method.Needs}
+	return p.refuse(p.denial())
+}
+
+// Admit checks a call, including the keys and leases of its request. If it returns a pass, End must be called.
+func (g *Guard) Admit(ctx context.Context, c Call) (*Pass, error) {
+	p := &Pass{Call: c, guard: g, needs: c.Method.Needs, held: g.hold()}
+	p.first.rules = p.held
+	p.now.Store(&p.first)
+	if err := p.admit(ctx); err != nil {
+		p.release()
+		return nil, err
+	}
+	if p.needs != Keys {
+		p.releaseRules() // the call may be the one that changes them
+	}
+	return p, nil
+}
+
+// hold returns the current rules, which must be released.
+func (g *Guard) hold() *rules {
+	for {
+		r := g.rules.Load()
+		r.requests.Add(1)
+		if g.rules.Load() == r {
+			return r
+		}
+		r.release()
+	}
+}
+
+func (p *Pass) admit(ctx context.Context) (err error) {
+	if p.needs == Public {
+		return nil // also with an expired token, which etcd's client sends when it logs in again
+	}
+	var badToken error
+	if p.Method.Etcd {
+		if p.Token != "" {
+			p.login, badToken = p.held.verifyToken(p.Token, time.Now())
+		}
+		if badToken != nil && p.Caller.Kind != caller.Insecure {
+			return p.refuse(badToken)
+		}
+		if p.Keyspace, p.keyspaceName, err = p.Keyspaces.KeyspaceOf(ctx, p.Method); err != nil {
+			return err
+		}
+	}
+	if p.first.access, err = p.held.accessOf(p.Caller, p.login, p.Keyspace); err != nil {
+		if badToken != nil {
+			err = badToken
+		} else if !p.Method.Etcd {
+			err = errNoCertificate
+		}
+		return p.refuse(err)
+	}
+	if p.needs = p.Method.neededBy(p.Request, p.first.user); p.needs&p.first.permissions == 0 {
+		return p.refuse(p.denial())
+	}
+	if err := p.startMeters(); err != nil {
+		return err
+	}
+	if p.Request == nil {
+		return nil
+	}
+	return p.Check(ctx, p.Request)
+}
+
+// denial returns the error for a caller without the permission that the call needs.
+func (p *Pass) denial() error {
+	anonymous := p.Caller.Kind == caller.Anonymous
+	switch {
+	case p.Method.Etcd && anonymous && p.Token == "":
+		return rpctypes.ErrGRPCUserEmpty
+	case p.Method.Etcd:
+		return rpctypes.ErrGRPCPermissionDenied
+	case anonymous:
+		return errNoCertificate
+	}
+	for _, role := range []string{"viewer", "operator", "admin"} {
+		if clusterRoles[role]&p.needs != 0 {
+			return status.Errorf(codes.PermissionDenied, "%s does not have the role %s: an admin grants it with cairn user grant", p.Caller, role)
+		}
+	}
+	return status.Error(codes.PermissionDenied, "only nodes may make this call")
+}
+
+// refuse records a refusal, and returns it.
+func (p *Pass) refuse(err error) error {
+	p.guard.audit.refused(p, err)
+	return err
+}
+
+// Last marks a call that has no time limit, such as a stream. Changes of the rules no longer wait for it. Instead they cancel the returned context with
+// ErrReduced if the caller has lost any permission. The expiry of a token does not end the call.
+func (p *Pass) Last(ctx context.Context) (context.Context, error) {
+	if p.needs == Public && p.Caller.Kind == caller.Anonymous {
+		if err := p.startMeter(ofTheUser, meterKey{}, limits{streams: anonymousStreams}); err != nil {
+			return nil, err
+		}
+	}
+	ctx, p.cancel = context.WithCancelCause(ctx)
+	g := p.guard
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.lasting[p] = struct{}{}
+	p.decideAgain(g.rules.Load())
+	p.releaseRules()
+	return ctx, nil
+}
+
+func (p *Pass) decideAgain(r *rules) {
+	old := p.now.Load()
+	if old.rules == r || p.needs == Public {
+		return
+	}
+	a, err := r.accessOf(p.Caller, p.login, p.Keyspace)
+	if err != nil || !a.includes(&old.access) {
+		p.cancel(ErrReduced)
+	}
+	p.now.Store(&decision{a, r})
+}
+
+// End ends a call with the status that the client gets.
+func (p *Pass) End(err error) {
+	p.release()
+	p.guard.audit.called(p, err)
+}
+
+func (p *Pass) release() {
+	p.stopMeters()
+	p.releaseRules()
+	if p.cancel != nil {
+		p.cancel(nil)
+		p.guard.mu.Lock()
+		defer p.guard.mu.Unlock()
+		delete(p.guard.lasting, p)
+	}
+}
+
+func (p *Pass) releaseRules() {
+	if p.held != nil {
+		p.held.release()
+		p.held = nil
+	}
+}
+
+// enforce replaces the rules. It returns when lasting calls follow them and older requests have ended, or after drainTimeout. Its calls must not overlap.
+func (g *Guard) enforce(realms []*accesspb.Realm) {
+	r := newRules(realms)
+	old := g.rules.Swap(r)
+	old.release()
+	g.mu.Lock()
+	for p := range g.lasting {
+		p.decideAgain(r)
+	}
+	g.mu.Unlock()
+	g.forgetMeters(r)
+	limit := time.NewTimer(drainTimeout)
+	defer limit.Stop()
+	select {
+	case <-old.drained:
+	case <-limit.C:
+	}
+}

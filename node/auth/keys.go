@@ -1,0 +1,188 @@
+package auth
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/cairndb/cairn/api/electionpb"
+	"github.com/cairndb/cairn/api/lockpb"
+)
+
+// footprint is what a request may touch, in any of its branches.
+type footprint struct {
+	read, write []span
+	leases      []int64 // that it extends or ends, which affects all their keys
+	unknown     bool    // it has a part that this file does not know
+}
+
+// Check checks the keys and leases of a request, and meters it. Admit does so for a unary call; a stream calls Check for each message.
+func (p *Pass) Check(ctx context.Context, req any) error {
+	if err := p.meterRequest(ctx, req); err != nil {
+		return err
+	}
+	if p.Request == nil && ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	d := p.now.Load()
+	if p.needs != Keys || d.permissions&Root != 0 {
+		return nil
+	}
+	var f footprint
+	f.add(req)
+	if f.unknown || d.permissions&Keys == 0 || !d.read.containsAll(f.read) || !d.write.containsAll(f.write) {
+		return p.refuse(rpctypes.ErrGRPCPermissionDenied)
+	}
+	if d.write.containsAll(allKeys) {
+		return nil
+	}
+	_, revokes := req.(*pb.LeaseRevokeRequest) // deletes keys, so it never relies on an earlier check
+	for _, id := range f.leases {
+		lease := userLease{d.user, id}
+		if id == 0 || !revokes && d.rules.leases.has(lease) {
+			continue
+		}
+		keys, exists, err := p.Keyspaces.LeaseKeys(ctx, p.Keyspace, id)
+		switch {
+		case err != nil:
+			return err
+		case !d.write.containsKeys(keys):
+			return p.refuse(rpctypes.ErrGRPCPermissionDenied)
+		case exists:
+			d.rules.leases.add(lease)
+		}
+	}
+	return nil
+}
+
+// Release checks the response of a unary call, and meters it. The keys of a lease are known only now. It removes the leases with an unreadable key from
+// a list, where etcd refuses the whole list.
+func (p *Pass) Release(ctx context.Context, resp any) error {
+	p.meterResponse(resp)
+	readable := p.now.Load().read
+	switch r := resp.(type) {
+	case *pb.LeaseTimeToLiveResponse:
+		if !readable.containsKeys(r.Keys) {
+			return p.refuse(rpctypes.ErrGRPCPermissionDenied)
+		}
+	case *pb.LeaseLeasesResponse:
+		if readable.containsAll(allKeys) {
+			return nil
+		}
+		visible := r.Leases[:0]
+		for _, l := range r.Leases {
+			keys, _, err := p.Keyspaces.LeaseKeys(ctx, p.Keyspace, l.ID)
+			if err != nil {
+				return err
+			}
+			if readable.containsKeys(keys) {
+				visible = append(visible, l)
+			}
+		}
+		r.Leases = visible
+	}
+	return nil
+}
+
+func (f *footprint) add(req any) {
+	switch r := req.(type) {
+	case *pb.RangeRequest:
+		f.read = append(f.read, spanOf(r.GetKey(), r.GetRangeEnd()))
+	case *pb.PutRequest:
+		f.addWrite(spanOf(r.GetKey(), nil), r.GetPrevKv())
+		f.leases = append(f.leases, r.GetLease())
+	case *pb.DeleteRangeRequest:
+		f.addWrite(spanOf(r.GetKey(), r.GetRangeEnd()), r.GetPrevKv())
+	case *pb.TxnRequest:
+		f.addTxn(r)
+	case *pb.WatchRequest:
+		if c := r.GetCreateRequest(); c != nil {
+			f.read = append(f.read, spanOf(c.Key, c.RangeEnd))
+		}
+	case *pb.LeaseRevokeRequest:
+		f.leases = append(f.leases, r.ID)
+	case *pb.LeaseKeepAliveRequest:
+		f.leases = append(f.leases, r.ID)
+	case *pb.LeaseGrantRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest: // Release checks the last two
+	case *lockpb.LockRequest:
+		f.addWrite(queueOf(r.Name), true)
+		f.leases = append(f.leases, r.Lease)
+	case *lockpb.UnlockRequest:
+		f.addWrite(spanOf(r.Key, nil), false)
+	case *electionpb.CampaignRequest:
+		f.addWrite(queueOf(r.Name), true)
+		f.leases = append(f.leases, r.Lease)
+	case *electionpb.ProclaimRequest:
+		f.addWrite(spanOf(r.Leader.GetKey(), nil), true)
+		f.leases = append(f.leases, r.Leader.GetLease())
+	case *electionpb.ResignRequest:
+		f.addWrite(spanOf(r.Leader.GetKey(), nil), true)
+	case *electionpb.LeaderRequest:
+		f.read = append(f.read, queueOf(r.Name))
+	default:
+		f.unknown = true
+	}
+}
+
+func (f *footprint) addWrite(s span, reads bool) {
+	f.write = append(f.write, s)
+	if reads {
+		f.read = append(f.read, s)
+	}
+}
+
+func (f *footprint) addTxn(txn *pb.TxnRequest) {
+	for _, c := range txn.GetCompare() {
+		f.read = append(f.read, spanOf(c.GetKey(), c.GetRangeEnd()))
+	}
+	for _, op := range slices.Concat(txn.GetSuccess(), txn.GetFailure()) {
+		switch op := op.GetRequest().(type) {
+		case *pb.RequestOp_RequestRange:
+			f.add(op.RequestRange)
+		case *pb.RequestOp_RequestPut:
+			f.add(op.RequestPut)
+		case *pb.RequestOp_RequestDeleteRange:
+			f.add(op.RequestDeleteRange)
+		case *pb.RequestOp_RequestTxn:
+			f.add(op.RequestTxn)
+		default:
+			f.unknown = true
+		}
+	}
+}
+
+// queueOf returns the keys of a lock or an election: those with the prefix name/.
+func queueOf(name []byte) span {
+	return span{append(slices.Clip(name), '/'), append(slices.Clip(name), '/'+1)}
+}
+
+// checkedLeases remembers for leaseMemory that a user may write all keys of a lease. The zero value is empty.
+type checkedLeases struct {
+	mu sync.Mutex
+	at map[userLease]time.Time
+}
+
+type userLease struct {
+	user *user
+	id   int64
+}
+
+func (c *checkedLeases) has(l userLease) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	at, ok := c.at[l]
+	return ok && time.Since(at) < leaseMemory
+}
+
+func (c *checkedLeases) add(l userLease) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.at == nil || len(c.at) >= rememberedLeases {
+		c.at = make(map[userLease]time.Time)
+	}
+	c.at[l] = time.Now()
+}

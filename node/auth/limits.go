@@ -1,0 +1,73 @@
+package auth
+
+import "time"
+
+// Users and their records.
+const (
+	// maxRealmBytes keeps a realm in one write. It is enough for about 8,000 users with passwords.
+	maxRealmBytes = 1 << 20
+	// maxNameBytes limits the names of users and roles, which appear in tokens and events.
+	maxNameBytes = 256
+	// refreshInterval is how soon a node notices a change that it was not reachable for. Each check is one read of `sys`.
+	refreshInterval = 2 * time.Second
+	// drainTimeout limits how long a change waits for the requests that were admitted before it. Only those that wait for a quorum or read a
+	// great deal take longer.
+	drainTimeout = 2 * time.Second
+	// enforceTimeout limits one attempt to bring a change to a node: drainTimeout, and a read of `sys`. enforcePause separates the attempts.
+	enforceTimeout = drainTimeout + time.Second
+	enforcePause   = 100 * time.Millisecond
+	// rolesWait is how long a call of Cairn's own API waits for the first read of `sys`. The saved roles apply after it, so that an operator can
+	// inspect and recover a cluster without a quorum.
+	rolesWait = 500 * time.Millisecond
+)
+
+// Passwords and tokens.
+const (
+	// TokenLifetime is etcd's default. Clients log in again by themselves.
+	TokenLifetime = 5 * time.Minute
+	// The parameters of argon2id are OWASP's: about 30 ms on one core. They are part of the stored format.
+	argonKiB    = 19 << 10
+	argonPasses = 2
+	// waitingLogins limits the logins that wait for their hash, and waitingLoginsPerHost those of one address, so that it cannot fill the queue.
+	waitingLogins        = 32
+	waitingLoginsPerHost = 8
+	// failurePause is the pause after a wrong password, in multiples of the time of its hash. A flood then takes a quarter of one core.
+	failurePause = 3
+	// An address may try guessBurst wrong passwords for a name, and then one per guessInterval.
+	guessBurst    = 10
+	guessInterval = time.Second
+	// guessBuckets is the number of such allowances per address. Names share them, so that made-up names use no memory.
+	guessBuckets = 64
+	// rememberedHosts and rememberedPasswords limit what logins keep in memory: 8 MiB and 1 MiB.
+	rememberedHosts     = 1 << 14
+	rememberedPasswords = 1 << 14
+)
+
+// Requests.
+const (
+	// DefaultStreams and DefaultWatches apply to each user on each node. A watch stream takes about 20 KiB, a watch about 200 bytes.
+	DefaultStreams = 50_000
+	DefaultWatches = 1_000_000
+	// anonymousStreams limits the streams of all anonymous callers together. They can only watch the node's health.
+	anonymousStreams = 1_000
+	// rateBurst is how much of a rate may be used at once.
+	rateBurst = time.Second
+	// leaseMemory is how long a user may renew a lease, or attach keys to it, before its keys are checked again: a lease may have thousands.
+	// rememberedLeases limits such results, about 100 bytes each.
+	leaseMemory      = 10 * time.Second
+	rememberedLeases = 1 << 17
+)
+
+// Audit.
+const (
+	// repeatInterval is how often the same refusal of the same caller is recorded. rememberedRefusals limits the refusals that are told apart.
+	repeatInterval     = time.Minute
+	rememberedRefusals = 1 << 12
+	// After auditBurst records, refusals and the events of calls are limited to one per auditInterval. A flood then needs hours to push the other
+	// events out of the node's history.
+	auditBurst    = 1_000
+	auditInterval = time.Second
+	// maxAuditValue and maxAuditItems limit each field of a request in a record: the characters of a string, and the items of a list.
+	maxAuditValue = 128
+	maxAuditItems = 16
+)

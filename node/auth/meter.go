@@ -1,0 +1,262 @@
+package auth
+
+import (
+	"cmp"
+	"context"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/caller"
+)
+
+// meter measures what a user, or all users together, take from a keyspace on this node.
+type meter struct {
+	mu               sync.Mutex
+	streams, watches int64
+	requests, bytes  allowance
+	rates            limits // at which the allowances were taken
+}
+
+// meterKey selects a meter. An empty name stands for all users.
+type meterKey struct {
+	keyspace base.KeyspaceID
+	name     string
+}
+
+// limits is accesspb.Limits with the defaults filled in. 0: unlimited.
+type limits struct{ requests, bytes, streams, watches uint64 }
+
+// allowance is a token bucket that can go into debt, since the size of a response is known only afterwards. It is the time, in nanoseconds
+// since the epoch of monotonic, at which all that was taken is paid for.
+type allowance time.Duration
+
+var epoch = time.Now()
+
+func monotonic() time.Duration { return time.Since(epoch) }
+
+// wait returns how long it takes until less than burst is unpaid. It is 0 if that is the case.
+func (a allowance) wait(now, burst time.Duration) time.Duration {
+	return max(0, time.Duration(a)-now-burst+1)
+}
+
+func (a *allowance) take(now, cost time.Duration) { *a = allowance(max(time.Duration(*a), now) + cost) }
+
+// costOf returns the time in which a rate per second pays for n.
+func costOf(n int, rate uint64) time.Duration {
+	if rate == 0 {
+		return 0
+	}
+	return time.Duration(float64(n) / float64(rate) * float64(time.Second))
+}
+
+// The indexes of Pass.meters.
+const (
+	ofTheUser = iota
+	ofTheKeyspace
+)
+
+// limits returns the current limits for one of the call's meters.
+func (p *Pass) limits(of int) limits {
+	d := p.now.Load()
+	var set *accesspb.Limits
+	var defaults limits
+	if of == ofTheKeyspace {
+		set = d.rules.record(p.Keyspace).GetLimits()
+	} else if defaults = (limits{streams: DefaultStreams, watches: DefaultWatches}); d.user != nil {
+		set = d.user.Limits
+	}
+	return limits{set.GetRequestsPerSecond(), set.GetBytesPerSecond(), cmp.Or(set.GetStreams(), defaults.streams), cmp.Or(set.GetWatches(), defaults.watches)}
+}
+
+// startMeters counts the call. Nodes and admins have no limits, so that the cluster keeps running and can be repaired.
+func (p *Pass) startMeters() error {
+	d := &p.first
+	if p.Caller.Kind == caller.Joiner || p.Caller.Kind != caller.Insecure && d.permissions&Admin != 0 {
+		return nil
+	}
+	name := p.Caller.Name
+	if d.user != nil {
+		name = d.user.Name
+	}
+	if name != "" {
+		if err := p.startMeter(ofTheUser, meterKey{p.Keyspace, name}, p.limits(ofTheUser)); err != nil {
+			return err
+		}
+	}
+	if d.rules.record(p.Keyspace).GetLimits() == nil {
+		return nil
+	}
+	return p.startMeter(ofTheKeyspace, meterKey{p.Keyspace, ""}, p.limits(ofTheKeyspace))
+}
+
+func (p *Pass) startMeter(of int, key meterKey, l limits) error {
+	found, ok := p.guard.meters.Load(key)
+	if !ok {
+		found, _ = p.guard.meters.LoadOrStore(key, &meter{})
+	}
+	m := found.(*meter)
+	p.meters[of] = m
+	m.mu.Lock()
+	m.streams++
+	over := l.streams > 0 && uint64(m.streams) > l.streams
+	m.mu.Unlock()
+	if over {
+		return p.refuse(&base.Throttled{What: "limit of streams", RetryAfter: rateBurst})
+	}
+	return nil
+}
+
+func (p *Pass) stopMeters() {
+	watches := p.watches.Swap(ended)
+	for _, m := range p.meters {
+		if m != nil {
+			m.mu.Lock()
+			m.streams, m.watches = m.streams-1, m.watches-watches
+			m.mu.Unlock()
+		}
+	}
+}
+
+// ended makes Pass.watches negative. The goroutines of a stream may outlive its pass, and must then leave the meters alone.
+const ended = -1 << 62
+
+// forgetMeters drops the idle meters of users that no longer exist.
+func (g *Guard) forgetMeters(r *rules) {
+	for k, v := range g.meters.Range {
+		key, m := k.(meterKey), v.(*meter)
+		m.mu.Lock()
+		if m.streams == 0 && r.user(key.keyspace, key.name) == nil {
+			g.meters.Delete(key)
+		}
+		m.mu.Unlock()
+	}
+}
+
+// meterRequest charges a request. Over a rate, a unary call is refused, and a stream is slowed down.
+func (p *Pass) meterRequest(ctx context.Context, req any) error {
+	for {
+		wait := p.overRate()
+		if wait == 0 {
+			p.charge(1, req)
+			return nil
+		}
+		if p.Request != nil {
+			return p.refuse(&base.Throttled{What: "limit of requests or bytes per second", RetryAfter: wait})
+		}
+		if err := pause(ctx, min(wait, rateBurst)); err != nil { // the limits may change
+			return err
+		}
+	}
+}
+
+func (p *Pass) meterResponse(resp any) { p.charge(0, resp) }
+
+// Send charges a message that a stream is about to send, and waits while the caller is over a rate. It fails once the context from Last has ended.
+func (p *Pass) Send(ctx context.Context, msg any) error {
+	for wait := p.overRate(); wait > 0; wait = p.overRate() {
+		if err := pause(ctx, min(wait, rateBurst)); err != nil {
+			return err
+		}
+	}
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	p.meterResponse(msg)
+	return nil
+}
+
+// overRate returns how long the caller has to wait until it is within its rates.
+func (p *Pass) overRate() (wait time.Duration) {
+	for of, m := range p.meters {
+		if m == nil {
+			continue
+		}
+		l := p.limits(of)
+		if l.requests == 0 && l.bytes == 0 {
+			continue
+		}
+		now := monotonic()
+		m.mu.Lock()
+		if m.rates != l {
+			m.rates, m.requests, m.bytes = l, 0, 0 // a debt at a lower rate must not outlast it
+		}
+		wait = max(wait, m.requests.wait(now, rateBurst), m.bytes.wait(now, rateBurst))
+		m.mu.Unlock()
+	}
+	return wait
+}
+
+// charge adds requests and the size of a message to the meters.
+func (p *Pass) charge(requests int, msg any) {
+	for of, m := range p.meters {
+		if m == nil {
+			continue
+		}
+		l, size := p.limits(of), 0
+		if l.requests == 0 && l.bytes == 0 {
+			continue
+		}
+		if l.bytes > 0 {
+			size = sizeOf(msg)
+		}
+		now := monotonic()
+		m.mu.Lock()
+		m.requests.take(now, costOf(requests, l.requests))
+		m.bytes.take(now, costOf(size, l.bytes))
+		m.mu.Unlock()
+	}
+}
+
+// sizeOf returns the size of a message, which may be encoded already.
+func sizeOf(msg any) int {
+	switch m := msg.(type) {
+	case proto.Message:
+		return proto.Size(m)
+	case interface{ Len() int }:
+		return m.Len()
+	}
+	return 0
+}
+
+// AddWatch counts a watch, even if it returns an error because a limit is exceeded. The watch counts until DropWatch or End.
+func (p *Pass) AddWatch() error {
+	if p.countWatches(1) {
+		return p.refuse(&base.Throttled{What: "limit of watches", RetryAfter: rateBurst})
+	}
+	return nil
+}
+
+// DropWatch reports that a watch has ended.
+func (p *Pass) DropWatch() { p.countWatches(-1) }
+
+func (p *Pass) countWatches(n int64) (over bool) {
+	if p.watches.Add(n) < 0 {
+		return false
+	}
+	for of, m := range p.meters {
+		if m != nil {
+			most := p.limits(of).watches
+			m.mu.Lock()
+			m.watches += n
+			over = over || most > 0 && m.watches > 0 && uint64(m.watches) > most
+			m.mu.Unlock()
+		}
+	}
+	return over
+}
+
+// pause waits for d, or until ctx ends.
+func pause(ctx context.Context, d time.Duration) error {
+	t := time.NewTimer(d)
+	defer t.Stop()
+	select {
+	case <-t.C:
+		return nil
+	case <-ctx.Done():
+		return context.Cause(ctx)
+	}
+}

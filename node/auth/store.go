@@ -1,0 +1,290 @@
+package auth
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/google/renameio/v2"
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/singleflight"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/caller"
+	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/node/systable"
+)
+
+// StoreConfig configures a Store. All fields are required.
+type StoreConfig struct {
+	Guard *Guard
+	Sys   systable.KV
+	// Conn returns a connection to a node, which may be this one.
+	Conn func(base.NodeID) grpc.ClientConnInterface
+	// Down reports whether the cluster suspects that a node has failed.
+	Down func(base.NodeID) bool
+	// RolesFile keeps the cluster roles for a start at which `sys` has no quorum. It holds no secret.
+	RolesFile string
+	Logger    *slog.Logger
+}
+
+// Store reads and changes the realms in `sys`, and keeps the rules of this node's guard up to date. It is safe for concurrent use.
+type Store struct {
+	accesspb.UnimplementedEnforcementServer
+	cfg     StoreConfig
+	first   singleflight.Group
+	current atomic.Bool // `sys` was read since the start
+
+	mu       sync.Mutex
+	revision int64  // that the guard enforces
+	saved    []byte // the content of RolesFile
+
+	ctx    context.Context
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
+}
+
+// NewStore returns a store, and gives the saved cluster roles to the guard.
+func NewStore(cfg StoreConfig) *Store {
+	s := &Store{cfg: cfg}
+	s.ctx, s.cancel = context.WithCancel(context.Background())
+	roles := &accesspb.Realm{}
+	raw, err := os.ReadFile(cfg.RolesFile)
+	if err == nil {
+		err = proto.Unmarshal(raw, roles)
+	}
+	switch {
+	case err == nil:
+		s.saved = raw
+		cfg.Guard.enforce([]*accesspb.Realm{roles})
+	case !errors.Is(err, fs.ErrNotExist):
+		cfg.Logger.Warn("cannot read the saved cluster roles: they apply once sys is readable", "file", cfg.RolesFile, "error", err)
+	}
+	return s
+}
+
+// Start reads the realms now and every refreshInterval, for the changes that did not reach this node.
+func (s *Store) Start() {
+	s.wg.Go(func() {
+		for {
+			ctx, cancel := context.WithTimeout(s.ctx, base.RequestTimeout)
+			if err := s.refresh(ctx); err != nil && s.ctx.Err() == nil {
+				s.cfg.Logger.Debug("cannot read the users", "error", err)
+			}
+			cancel()
+			if pause(s.ctx, refreshInterval) != nil {
+				return
+			}
+		}
+	})
+}
+
+// Stop stops reading.
+func (s *Store) Stop() {
+	s.cancel()
+	s.wg.Wait()
+}
+
+// Await returns when the guard can decide on a call. After a start that takes a read of `sys`: the users may have changed meanwhile.
+func (s *Store) Await(ctx context.Context, c *Call) error {
+	kind := c.Caller.Kind
+	if s.current.Load() || kind == caller.Node || kind == caller.LocalAdmin || !c.Method.Etcd && kind != caller.User {
+		return nil
+	}
+	if !c.Method.Etcd {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, rolesWait)
+		defer cancel()
+	}
+	var err error
+	select {
+	case read := <-s.first.DoChan("", func() (any, error) { return nil, s.refresh(s.ctx) }):
+		err = read.Err
+	case <-ctx.Done():
+		err = ctx.Err()
+	}
+	if err != nil && c.Method.Etcd {
+		return &base.Fenced{Reason: "this node has not read the cluster's users yet"}
+	}
+	return nil
+}
+
+// Enforce implements accesspb.EnforcementServer.
+func (s *Store) Enforce(ctx context.Context, req *accesspb.EnforceRequest) (*accesspb.EnforceResponse, error) {
+	if s.enforces(req.Revision) {
+		return &accesspb.EnforceResponse{}, nil
+	}
+	return &accesspb.EnforceResponse{}, s.refresh(ctx)
+}
+
+func (s *Store) enforces(revision int64) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.revision >= revision
+}
+
+// refresh makes the guard enforce all changes that were made before.
+func (s *Store) refresh(ctx context.Context) error {
+	last, err := systable.Get(ctx, s.cfg.Sys, systable.RealmsChanged())
+	if err != nil {
+		return err
+	}
+	if !s.enforces(last.ModRevision) {
+		realms, revision, err := systable.Realms(ctx, s.cfg.Sys)
+		if err != nil {
+			return err
+		}
+		s.install(revision, realms)
+	}
+	s.current.Store(true)
+	return nil
+}
+
+func (s *Store) install(revision int64, realms []*accesspb.Realm) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if revision <= s.revision {
+		return
+	}
+	s.cfg.Guard.enforce(realms)
+	s.revision = revision
+	raw, err := proto.Marshal(s.cfg.Guard.rules.Load().record(Cluster))
+	if err == nil && !bytes.Equal(raw, s.saved) {
+		if err = renameio.WriteFile(s.cfg.RolesFile, raw, 0o600); err == nil {
+			s.saved = raw
+		}
+	}
+	if err != nil {
+		s.cfg.Logger.Warn("cannot save the cluster roles", "file", s.cfg.RolesFile, "error", err)
+	}
+}
+
+// Realm reads the realm of a keyspace linearizably. It is empty if it was never changed.
+func (s *Store) Realm(ctx context.Context, ks base.KeyspaceID) (Realm, error) {
+	r, _, err := s.read(ctx, ks)
+	return r, err
+}
+
+// Realms reads all realms linearizably, sorted by keyspace.
+func (s *Store) Realms(ctx context.Context) ([]*accesspb.Realm, error) {
+	realms, _, err := systable.Realms(ctx, s.cfg.Sys)
+	return realms, err
+}
+
+func (s *Store) read(ctx context.Context, ks base.KeyspaceID) (r Realm, revision int64, err error) {
+	kv, err := systable.Get(ctx, s.cfg.Sys, systable.RealmKey(ks))
+	if err != nil {
+		return r, 0, err
+	}
+	r.Realm = &accesspb.Realm{}
+	err = systable.Decode(kv, r.Realm)
+	r.KeyspaceId = uint64(ks)
+	return r, kv.ModRevision, err
+}
+
+// Change edits the realm of a keyspace atomically; edit may run several times. It returns when all nodes that are not down enforce the result, even if
+// nothing changed: so it completes an earlier call whose outcome was ambiguous.
+func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm) error) error {
+	for done := false; !done; {
+		r, revision, err := s.read(ctx, ks)
+		if err != nil {
+			return err
+		}
+		before := proto.CloneOf(r.Realm)
+		if err := edit(r); err != nil {
+			return err
+		}
+		if proto.Equal(before, r.Realm) {
+			break
+		}
+		if size := proto.Size(r.Realm); size > maxRealmBytes && size > proto.Size(before) {
+			return status.Errorf(codes.FailedPrecondition, "etcdserver: the users and roles of a keyspace may take at most %d bytes", maxRealmBytes)
+		}
+		if r.GetEnabled() && !before.GetEnabled() {
+			if err := s.spread(ctx, 0); err != nil { // finds the nodes that would ignore it
+				return err
+			}
+		}
+		r.Changes++
+		var t systable.Txn
+		t.At(systable.RealmKey(ks), revision)
+		t.PutMessage(systable.RealmKey(ks), r.Realm)
+		t.Put(systable.RealmsChanged(), nil)
+		if done, err = t.Commit(ctx, s.cfg.Sys); err != nil {
+			return err
+		}
+	}
+	last, err := systable.Get(ctx, s.cfg.Sys, systable.RealmsChanged())
+	if err == nil && last.ModRevision > 0 {
+		err = s.spread(ctx, last.ModRevision)
+	}
+	if err != nil {
+		return &base.Ambiguous{Cause: err}
+	}
+	return nil
+}
+
+// Forget deletes the realms of keyspaces that were dropped. Their ids are never used again.
+func (s *Store) Forget(ctx context.Context) error {
+	realms, err := s.Realms(ctx)
+	if err != nil {
+		return err
+	}
+	for _, r := range realms {
+		ks := base.KeyspaceID(r.KeyspaceId)
+		dropped, err := systable.KeyspaceDropped(ctx, s.cfg.Sys, ks)
+		if dropped {
+			var t systable.Txn
+			t.Delete(systable.RealmKey(ks))
+			_, err = t.Commit(ctx, s.cfg.Sys)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// spread returns when all nodes that are not down enforce a revision. A node that joins later reads it before it serves.
+func (s *Store) spread(ctx context.Context, revision int64) error {
+	nodes, err := systable.Nodes(ctx, s.cfg.Sys)
+	if err != nil {
+		return err
+	}
+	var g errgroup.Group
+	for _, n := range slices.DeleteFunc(nodes, func(n *metapb.NodeRecord) bool { return liveness.IsFinal(n.State) }) {
+		g.Go(func() error { return s.enforceOn(ctx, n, revision) })
+	}
+	return g.Wait()
+}
+
+func (s *Store) enforceOn(ctx context.Context, n *metapb.NodeRecord, revision int64) error {
+	id := base.NodeID(n.NodeId)
+	for !s.cfg.Down(id) {
+		attempt, cancel := context.WithTimeout(ctx, enforceTimeout)
+		_, err := accesspb.NewEnforcementClient(s.cfg.Conn(id)).Enforce(attempt, &accesspb.EnforceRequest{Revision: revision})
+		cancel()
+		switch {
+		case status.Code(err) == codes.Unimplemented && revision == 0:
+			return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("%s runs a version of Cairn that has no users", id), Instead: "upgrade it first"}
+		case err == nil, status.Code(err) == codes.Unimplemented, n.State == metapb.NodeState_NODE_STATE_JOINING:
+			return nil
+		case pause(ctx, enforcePause) != nil:
+			return fmt.Errorf("%s does not answer: %w", id, err)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,54 @@
+package auth
+
+import (
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/binary"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// A token is, in base64: the keyspace and the expiry in Unix seconds, eight bytes each; the user's name; and an HMAC-SHA256 of all that. The key belongs
+// to the user's password. So every node accepts the token without remembering it, and a new password ends it.
+const (
+	tokenHeadBytes = 16
+	maxTokenBytes  = tokenHeadBytes + maxNameBytes + sha256.Size
+)
+
+var tokenEncoding = base64.RawURLEncoding.Strict()
+
+// newToken returns a token for a user with a password.
+func newToken(u *user, now time.Time) string {
+	body := binary.BigEndian.AppendUint64(nil, uint64(u.keyspace))
+	body = binary.BigEndian.AppendUint64(body, uint64(now.Add(TokenLifetime).Unix()))
+	body = append(body, u.Name...)
+	return tokenEncoding.EncodeToString(append(body, mac(u.Password.TokenKey, body)...))
+}
+
+// verifyToken returns the user of a valid token. All others get the error on which etcd's client logs in again.
+func (r *rules) verifyToken(token string, now time.Time) (*user, error) {
+	if len(token) > tokenEncoding.EncodedLen(maxTokenBytes) {
+		return nil, rpctypes.ErrGRPCInvalidAuthToken
+	}
+	raw, err := tokenEncoding.DecodeString(token)
+	if err != nil || len(raw) < tokenHeadBytes+sha256.Size {
+		return nil, rpctypes.ErrGRPCInvalidAuthToken
+	}
+	body, sum := raw[:len(raw)-sha256.Size], raw[len(raw)-sha256.Size:]
+	ks, expiry := base.KeyspaceID(binary.BigEndian.Uint64(body)), int64(binary.BigEndian.Uint64(body[8:]))
+	u := r.user(ks, string(body[tokenHeadBytes:]))
+	if u == nil || u.Password == nil || !hmac.Equal(sum, mac(u.Password.TokenKey, body)) || now.Unix() >= expiry {
+		return nil, rpctypes.ErrGRPCInvalidAuthToken
+	}
+	return u, nil
+}
+
+func mac(key, message []byte) []byte {
+	h := hmac.New(sha256.New, key)
+	h.Write(message)
+	return h.Sum(nil)
+}

@@ -1,0 +1,214 @@
+package server
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"net/http"
+	"strings"
+
+	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/caller"
+	"github.com/cairndb/cairn/node/auth"
+)
+
+// This file puts the node's auth.Guard in front of every call, every message of a stream, and every HTTP request.
+
+// declareMethods returns the permissions of all registered methods, or an error if one has none.
+func (s *Server) declareMethods() (map[string]*auth.Method, error) {
+	methods := make(map[string]*auth.Method)
+	var errs []error
+	for service, info := range s.GetServiceInfo() {
+		for _, m := range info.Methods {
+			name := "/" + service + "/" + m.Name
+			declared, err := auth.Declared(name)
+			methods[name], errs = declared, append(errs, err)
+		}
+	}
+	return methods, errors.Join(errs...)
+}
+
+// screen describes a call, and refuses it if its kind of caller can never be permitted.
+func (s *Server) screen(ctx context.Context, method string, req any) (auth.Call, error) {
+	methods, err := s.methods()
+	if err != nil {
+		return auth.Call{}, err
+	}
+	c := auth.Call{Method: methods[method], Caller: callerBehind(ctx), Request: req, Keyspaces: s.cfg}
+	if c.Method.Etcd {
+		c.Token = tokenOf(ctx)
+	}
+	return c, s.cfg.Guard.Screen(&c)
+}
+
+// authorize admits a call. The returned context carries the caller and the pass, whose End must be called.
+func (s *Server) authorize(ctx context.Context, method string, req any) (context.Context, *auth.Pass, error) {
+	c, err := s.screen(ctx, method, req)
+	if err == nil {
+		err = s.admit(ctx, method)
+	}
+	if n := s.cfg.node(); err == nil && n != nil {
+		err = n.Users.Await(ctx, &c)
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	pass, err := s.cfg.Guard.Admit(ctx, c)
+	if err != nil {
+		return nil, nil, err
+	}
+	return context.WithValue(caller.NewContext(ctx, c.Caller), passKey{}, pass), pass, nil
+}
+
+type passKey struct{}
+
+// passOf returns the pass of a call, or nil before it is admitted.
+func passOf(ctx context.Context) *auth.Pass {
+	pass, _ := ctx.Value(passKey{}).(*auth.Pass)
+	return pass
+}
+
+// tokenOf returns the token of a call, from the header of etcd's client or from that of HTTP.
+func tokenOf(ctx context.Context) string {
+	for _, header := range []string{rpctypes.TokenFieldNameGRPC, rpctypes.TokenFieldNameSwagger} {
+		if tokens := metadata.ValueFromIncomingContext(ctx, header); len(tokens) > 0 {
+			return strings.TrimPrefix(tokens[0], bearer+" ")
+		}
+	}
+	return ""
+}
+
+// KeyspaceOf implements auth.Keyspaces. Calls about the whole cluster work even if the client's keyspace does not exist.
+func (c *services) KeyspaceOf(ctx context.Context, m *auth.Method) (base.KeyspaceID, string, error) {
+	name := c.keyspaceName(ctx)
+	switch m.Name {
+	case pb.KV_Range_FullMethodName, pb.KV_RangeStream_FullMethodName, pb.Watch_Watch_FullMethodName:
+		for ks := base.KeyspaceRoot; ks < base.KeyspaceDefault; ks++ {
+			if ks.String() == name {
+				return ks, name, nil
+			}
+		}
+	}
+	ks, err := c.findKeyspace(ctx, name)
+	if err != nil && concernsCluster(m.Name) {
+		return base.KeyspaceDefault, base.KeyspaceDefault.String(), nil
+	}
+	return ks, name, err
+}
+
+// concernsCluster reports whether a method of etcd's API does the same in every keyspace.
+func concernsCluster(method string) bool {
+	return strings.HasPrefix(method, "/"+pb.Cluster_ServiceDesc.ServiceName+"/") ||
+		method == pb.Maintenance_Alarm_FullMethodName || method == pb.Maintenance_Snapshot_FullMethodName
+}
+
+// LeaseKeys implements auth.Keyspaces.
+func (c *services) LeaseKeys(ctx context.Context, ks base.KeyspaceID, id int64) ([][]byte, bool, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, c.RequestTimeout, errServerTimeout)
+	defer cancel()
+	found, err := c.node().Leases.TimeToLive(ctx, ks, id)
+	if err != nil || found.Lease == nil {
+		return nil, false, timedOut(ctx, err)
+	}
+	keys, err := c.node().Leases.Keys(ctx, ks, found.Lease)
+	return keys, true, timedOut(ctx, err)
+}
+
+// checkedStream checks each message of a stream. Its context ends when the caller loses a permission.
+type checkedStream struct {
+	grpc.ServerStream
+	ctx  context.Context
+	pass *auth.Pass
+}
+
+// refusedMessage is the error for a message that failed its check. The stream can continue.
+type refusedMessage struct{ error }
+
+func (e refusedMessage) Unwrap() error { return e.error }
+
+// GRPCStatus keeps the status of the cause, whose text etcd's clients compare.
+func (e refusedMessage) GRPCStatus() *status.Status { return status.Convert(ToStatus(e.error)) }
+
+// Context implements grpc.ServerStream.
+func (s *checkedStream) Context() context.Context { return s.ctx }
+
+// RecvMsg implements grpc.ServerStream.
+func (s *checkedStream) RecvMsg(m any) error {
+	if err := s.ServerStream.RecvMsg(m); err != nil {
+		return err
+	}
+	if err := s.pass.Check(s.ctx, m); err != nil {
+		return refusedMessage{err}
+	}
+	return nil
+}
+
+// SendMsg implements grpc.ServerStream.
+func (s *checkedStream) SendMsg(m any) error {
+	if err := s.pass.Send(s.ctx, m); err != nil {
+		return err
+	}
+	return s.ServerStream.SendMsg(m)
+}
+
+// The HTTP handler calls the gRPC server over a connection within the process. That connection, and no other, has the caller in a header. It is set from the
+// context of the HTTP request, and replaces whatever the client has sent.
+const (
+	gatewayCallerHeader = "cairn-caller-bin"
+	gatewayNetwork      = "bufconn"
+)
+
+// forwardingCaller returns the options that make the HTTP handler's connection send the caller of each call's context.
+func forwardingCaller() []grpc.DialOption {
+	with := func(ctx context.Context) context.Context {
+		raw, _ := json.Marshal(caller.FromContext(ctx)) // plain data
+		md, _ := metadata.FromOutgoingContext(ctx)
+		md = metadata.Join(md)
+		md.Set(gatewayCallerHeader, string(raw))
+		return metadata.NewOutgoingContext(ctx, md)
+	}
+	return []grpc.DialOption{
+		grpc.WithUnaryInterceptor(func(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, next grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			return next(with(ctx), method, req, reply, cc, opts...)
+		}),
+		grpc.WithStreamInterceptor(func(ctx context.Context, d *grpc.StreamDesc, cc *grpc.ClientConn, method string, next grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+			return next(with(ctx), d, cc, method, opts...)
+		}),
+	}
+}
+
+// callerBehind returns the caller of a call's connection, or that of the HTTP request for which it is made.
+func callerBehind(ctx context.Context) (c caller.Caller) {
+	if p, ok := peer.FromContext(ctx); !ok || p.Addr.Network() != gatewayNetwork {
+		return callerOf(ctx)
+	}
+	if raw := metadata.ValueFromIncomingContext(ctx, gatewayCallerHeader); len(raw) != 1 || json.Unmarshal([]byte(raw[0]), &c) != nil {
+		return caller.Caller{}
+	}
+	return c
+}
+
+// authorizeHTTP lets next answer the requests that have a permission.
+func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.Handler) http.Handler {
+	method := &auth.Method{Name: route, Needs: needs}
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		c := auth.Call{Method: method, Caller: caller.FromContext(r.Context())}
+		pass, err := s.cfg.Guard.Admit(r.Context(), c)
+		if err != nil {
+			st := status.Convert(ToStatus(err))
+			http.Error(w, st.Message(), runtime.HTTPStatusFromCode(st.Code()))
+			return
+		}
+		defer pass.End(nil)
+		next.ServeHTTP(w, r)
+	})
+}

@@ -1,0 +1,158 @@
+package server
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/auth"
+)
+
+// usersService implements Cairn's Users service.
+type usersService struct {
+	accesspb.UnimplementedUsersServer
+	cfg *services
+}
+
+// readWriteRole is created with all keys when it is first granted. From then on it is a role like any other.
+const readWriteRole = "readwrite"
+
+// realmOf returns the realm to which a role belongs.
+func (s *usersService) realmOf(ctx context.Context, role, keyspace string) (base.KeyspaceID, error) {
+	if keyspace == "" && auth.IsClusterRole(role) {
+		return auth.Cluster, nil
+	}
+	return s.cfg.findKeyspace(ctx, keyspace)
+}
+
+// GrantRole implements accesspb.UsersServer.
+func (s *usersService) GrantRole(ctx context.Context, req *accesspb.GrantRoleRequest) (*accesspb.GrantRoleResponse, error) {
+	ks, err := s.realmOf(ctx, req.Role, req.Keyspace)
+	if err != nil {
+		return nil, err
+	}
+	err = s.cfg.node().Users.Change(ctx, ks, func(r auth.Realm) error {
+		if err := r.AddUser(req.User, nil); err != nil && !errors.Is(err, rpctypes.ErrGRPCUserAlreadyExist) {
+			return err
+		}
+		if req.Role == readWriteRole && r.AddRole(req.Role) == nil {
+			if err := r.GrantKeys(req.Role, &accesspb.Grant{Key: []byte{0}, RangeEnd: []byte{0}, Read: true, Write: true}); err != nil {
+				return err
+			}
+		}
+		return r.GrantRole(req.User, req.Role)
+	})
+	if errors.Is(err, rpctypes.ErrGRPCRoleNotFound) {
+		err = &base.Refused{
+			For: base.RefusedUnknown, Reason: fmt.Sprintf("keyspace %s has no role %q", cmp.Or(req.Keyspace, base.KeyspaceDefault.String()), req.Role),
+			Instead: "use readwrite or root, create it with etcdctl role add, or grant viewer, operator or admin without a keyspace",
+		}
+	}
+	return &accesspb.GrantRoleResponse{}, err
+}
+
+// RevokeRole implements accesspb.UsersServer.
+func (s *usersService) RevokeRole(ctx context.Context, req *accesspb.RevokeRoleRequest) (*accesspb.RevokeRoleResponse, error) {
+	ks, err := s.realmOf(ctx, req.Role, req.Keyspace)
+	if err != nil {
+		return nil, err
+	}
+	err = s.cfg.node().Users.Change(ctx, ks, func(r auth.Realm) error {
+		if err := r.RevokeRole(req.User, req.Role); err != nil || ks != auth.Cluster {
+			return err
+		}
+		return r.DeleteUser(req.User) // that was its only role
+	})
+	if errors.Is(err, rpctypes.ErrGRPCUserNotFound) || errors.Is(err, rpctypes.ErrGRPCRoleNotGranted) {
+		err = &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("user %q does not have the role %q there", req.User, req.Role), Instead: "see cairn user ls"}
+	}
+	return &accesspb.RevokeRoleResponse{}, err
+}
+
+// RemoveUser implements accesspb.UsersServer. The cluster role ends first.
+func (s *usersService) RemoveUser(ctx context.Context, req *accesspb.RemoveUserRequest) (*accesspb.RemoveUserResponse, error) {
+	realms, err := s.cfg.node().Users.Realms(ctx)
+	if err != nil {
+		return nil, err
+	}
+	resp := &accesspb.RemoveUserResponse{}
+	for _, r := range realms {
+		if _, err := (auth.Realm{Realm: r}).User(req.User); err != nil {
+			continue
+		}
+		resp.Existed = true
+		if err := s.cfg.node().Users.Change(ctx, base.KeyspaceID(r.KeyspaceId), func(r auth.Realm) error { return r.DeleteUser(req.User) }); err != nil {
+			return nil, err
+		}
+	}
+	return resp, nil
+}
+
+// ListUsers implements accesspb.UsersServer.
+func (s *usersService) ListUsers(ctx context.Context, _ *accesspb.ListUsersRequest) (*accesspb.ListUsersResponse, error) {
+	realms, err := s.cfg.node().Users.Realms(ctx)
+	if err != nil {
+		return nil, err
+	}
+	keyspaces, err := s.cfg.node().Keyspaces.List(ctx)
+	if err != nil {
+		return nil, err
+	}
+	names := map[uint64]string{uint64(auth.Cluster): "", uint64(base.KeyspaceDefault): base.KeyspaceDefault.String()}
+	for _, k := range keyspaces {
+		names[k.KeyspaceId] = k.Name
+	}
+	resp := &accesspb.ListUsersResponse{}
+	for _, r := range realms {
+		keyspace, exists := names[r.KeyspaceId]
+		if !exists {
+			continue
+		}
+		if r.Limits != nil {
+			resp.Users = append(resp.Users, &accesspb.UserInfo{Keyspace: keyspace, Limits: r.Limits})
+		}
+		for _, u := range r.Users {
+			resp.Users = append(resp.Users, &accesspb.UserInfo{Name: u.Name, Keyspace: keyspace, Roles: u.Roles, HasPassword: u.Password != nil, Limits: u.Limits})
+		}
+	}
+	return resp, nil
+}
+
+// SetLimits implements accesspb.UsersServer.
+func (s *usersService) SetLimits(ctx context.Context, req *accesspb.SetLimitsRequest) (*accesspb.SetLimitsResponse, error) {
+	ks, err := s.cfg.findKeyspace(ctx, req.Keyspace)
+	if err != nil {
+		return nil, err
+	}
+	err = s.cfg.node().Users.Change(ctx, ks, func(r auth.Realm) error {
+		if req.User == "" {
+			r.Limits = mergeLimits(r.Limits, req.Limits)
+			return nil
+		}
+		u, err := r.User(req.User)
+		if err != nil {
+			return &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("the keyspace has no user %q", req.User), Instead: "see cairn user ls"}
+		}
+		u.Limits = mergeLimits(u.Limits, req.Limits)
+		return nil
+	})
+	return &accesspb.SetLimitsResponse{}, err
+}
+
+// mergeLimits returns old with the limits that change sets, or nil if all are the default.
+func mergeLimits(old, change *accesspb.Limits) *accesspb.Limits {
+	l := &accesspb.Limits{}
+	proto.Merge(l, old)
+	proto.Merge(l, change)
+	if l.GetRequestsPerSecond()|l.GetBytesPerSecond()|l.GetStreams()|l.GetWatches() == 0 {
+		return nil
+	}
+	return l
+}
