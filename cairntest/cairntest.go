@@ -34,6 +34,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/pki"
@@ -143,7 +144,7 @@ func (c *Cluster) configure(cfg *Config) {
 	}
 	for _, m := range c.nodes {
 		m.cfg = node.Config{
-			Version:     "0.0.0",
+			Version:     base.Release,
 			Logger:      slog.New(slog.NewTextHandler(m.log, &slog.HandlerOptions{Level: cfg.Log})),
 			StopTimeout: stepTimeout,
 			Security:    security,

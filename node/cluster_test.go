@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 )
 
@@ -21,7 +22,7 @@ type testCluster struct {
 func newTestCluster(t *testing.T, nodes int, cfg Config) *testCluster {
 	t.Helper()
 	c := &testCluster{t: t, nodes: make([]*Node, nodes)}
-	cfg.BootstrapExpect, cfg.Version = nodes, "0.1.0"
+	cfg.BootstrapExpect, cfg.Version = nodes, base.Release
 	var listeners []net.Listener
 	for range nodes {
 		l, err := net.Listen("tcp", freeport.Address(t))

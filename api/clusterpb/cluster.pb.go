@@ -560,7 +560,7 @@ func (x *ChangeNodeResponse) GetRecord() *metapb.NodeRecord {
 
 type StartOperationRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Operation     *metapb.Operation      `protobuf:"bytes,1,opt,name=operation,proto3" json:"operation,omitempty"` // kind, nodes, range_id, voters, leader
+	Operation     *metapb.Operation      `protobuf:"bytes,1,opt,name=operation,proto3" json:"operation,omitempty"` // kind, nodes, range_id, voters, leader, rollout
 	DryRun        bool                   `protobuf:"varint,2,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3553,6 +3553,7 @@ type NodeEntry struct {
 	Error         string                 `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"` // set if the node is not reachable
 	Security      Security               `protobuf:"varint,20,opt,name=security,proto3,enum=cairn.cluster.v1.Security" json:"security,omitempty"`
 	Supports      []*SupportEntry        `protobuf:"bytes,4,rep,name=supports,proto3" json:"supports,omitempty"`
+	Report        *metapb.NodeReport     `protobuf:"bytes,15,opt,name=report,proto3" json:"report,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3618,6 +3619,13 @@ func (x *NodeEntry) GetSecurity() Security {
 func (x *NodeEntry) GetSupports() []*SupportEntry {
 	if x != nil {
 		return x.Supports
+	}
+	return nil
+}
+
+func (x *NodeEntry) GetReport() *metapb.NodeReport {
+	if x != nil {
+		return x.Report
 	}
 	return nil
 }
@@ -4031,6 +4039,7 @@ type NodeStatusResponse struct {
 	Security      Security               `protobuf:"varint,20,opt,name=security,proto3,enum=cairn.cluster.v1.Security" json:"security,omitempty"`
 	Copying       []*ShardCopying        `protobuf:"bytes,7,rep,name=copying,proto3" json:"copying,omitempty"`
 	Events        *ListEventsResponse    `protobuf:"bytes,8,opt,name=events,proto3" json:"events,omitempty"`
+	Report        *metapb.NodeReport     `protobuf:"bytes,15,opt,name=report,proto3" json:"report,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4124,6 +4133,13 @@ func (x *NodeStatusResponse) GetCopying() []*ShardCopying {
 func (x *NodeStatusResponse) GetEvents() *ListEventsResponse {
 	if x != nil {
 		return x.Events
+	}
+	return nil
+}
+
+func (x *NodeStatusResponse) GetReport() *metapb.NodeReport {
+	if x != nil {
+		return x.Report
 	}
 	return nil
 }
@@ -4738,7 +4754,7 @@ var File_api_clusterpb_cluster_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\"(\n" +
+	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\"(\n" +
 	"\x10ListNodesRequest\x12\x14\n" +
 	"\x05local\x18\x01 \x01(\bR\x05local\"~\n" +
 	"\x11ListNodesResponse\x120\n" +
@@ -4960,13 +4976,14 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x121\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x1b.cairn.cluster.v1.NodeEntryR\x05nodes\x124\n" +
 	"\x06ranges\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.RangeEntryR\x06ranges\x12E\n" +
-	"\fshard_groups\x18\x04 \x03(\v2\".cairn.cluster.v1.ShardGroupStatusR\vshardGroups\"\xe2\x01\n" +
+	"\fshard_groups\x18\x04 \x03(\v2\".cairn.cluster.v1.ShardGroupStatusR\vshardGroups\"\x95\x02\n" +
 	"\tNodeEntry\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\x126\n" +
 	"\bsecurity\x18\x14 \x01(\x0e2\x1a.cairn.cluster.v1.SecurityR\bsecurity\x12:\n" +
-	"\bsupports\x18\x04 \x03(\v2\x1e.cairn.cluster.v1.SupportEntryR\bsupports\"\xad\x01\n" +
+	"\bsupports\x18\x04 \x03(\v2\x1e.cairn.cluster.v1.SupportEntryR\bsupports\x121\n" +
+	"\x06report\x18\x0f \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\"\xad\x01\n" +
 	"\fSupportEntry\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x1f\n" +
 	"\vleft_micros\x18\x02 \x01(\x03R\n" +
@@ -5007,7 +5024,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06ranges\x18\x01 \x01(\bR\x06ranges\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12;\n" +
 	"\x06shards\x18\x03 \x01(\v2#.cairn.cluster.v1.ListShardsRequestR\x06shards\x12;\n" +
-	"\x06events\x18\x04 \x01(\v2#.cairn.cluster.v1.ListEventsRequestR\x06events\"\x90\x04\n" +
+	"\x06events\x18\x04 \x01(\v2#.cairn.cluster.v1.ListEventsRequestR\x06events\"\xc3\x04\n" +
 	"\x12NodeStatusResponse\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12;\n" +
 	"\breplicas\x18\x02 \x03(\v2\x1f.cairn.cluster.v1.ReplicaStatusR\breplicas\x124\n" +
@@ -5017,7 +5034,8 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06shards\x18\x06 \x03(\v2\x1d.cairn.cluster.v1.ShardStatusR\x06shards\x126\n" +
 	"\bsecurity\x18\x14 \x01(\x0e2\x1a.cairn.cluster.v1.SecurityR\bsecurity\x128\n" +
 	"\acopying\x18\a \x03(\v2\x1e.cairn.cluster.v1.ShardCopyingR\acopying\x12<\n" +
-	"\x06events\x18\b \x01(\v2$.cairn.cluster.v1.ListEventsResponseR\x06events\"\x8d\x05\n" +
+	"\x06events\x18\b \x01(\v2$.cairn.cluster.v1.ListEventsResponseR\x06events\x121\n" +
+	"\x06report\x18\x0f \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\"\x8d\x05\n" +
 	"\fStoreMetrics\x12\x14\n" +
 	"\x05syncs\x18\x01 \x01(\x04R\x05syncs\x12#\n" +
 	"\rbytes_written\x18\x02 \x01(\x04R\fbytesWritten\x12\x1d\n" +
@@ -5117,7 +5135,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x16FAILURE_KIND_THROTTLED\x10\x03\x12\x18\n" +
 	"\x14FAILURE_KIND_REFUSED\x10\x04\x12\x1f\n" +
 	"\x1bFAILURE_KIND_SEVERAL_RANGES\x10\x05\x12\x1c\n" +
-	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\x91\x15\n" +
+	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xf7\x19\n" +
 	"\aCluster\x12Y\n" +
 	"\bIdentity\x12!.cairn.cluster.v1.IdentityRequest\x1a\".cairn.cluster.v1.IdentityResponse\"\x06\u0083\x1c\x02\t\x05\x12L\n" +
 	"\x04Init\x12\x1d.cairn.cluster.v1.InitRequest\x1a\x1e.cairn.cluster.v1.InitResponse\"\x05\u0083\x1c\x01\a\x12L\n" +
@@ -5154,7 +5172,13 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
 	"ListShards\x12#.cairn.cluster.v1.ListShardsRequest\x1a$.cairn.cluster.v1.ListShardsResponse\"\x05\u0083\x1c\x01\x05\x12^\n" +
 	"\n" +
-	"ListEvents\x12#.cairn.cluster.v1.ListEventsRequest\x1a$.cairn.cluster.v1.ListEventsResponse\"\x05\u0083\x1c\x01\x05B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
+	"ListEvents\x12#.cairn.cluster.v1.ListEventsRequest\x1a$.cairn.cluster.v1.ListEventsResponse\"\x05\u0083\x1c\x01\x05\x12[\n" +
+	"\tSetConfig\x12\".cairn.cluster.v1.SetConfigRequest\x1a#.cairn.cluster.v1.SetConfigResponse\"\x05\u0083\x1c\x01\a\x12[\n" +
+	"\tGetConfig\x12\".cairn.cluster.v1.GetConfigRequest\x1a#.cairn.cluster.v1.GetConfigResponse\"\x05\u0083\x1c\x01\x05\x12a\n" +
+	"\vListConfigs\x12$.cairn.cluster.v1.ListConfigsRequest\x1a%.cairn.cluster.v1.ListConfigsResponse\"\x05\u0083\x1c\x01\x05\x12c\n" +
+	"\vWatchConfig\x12$.cairn.cluster.v1.WatchConfigRequest\x1a%.cairn.cluster.v1.WatchConfigResponse\"\x05\u0083\x1c\x01\x050\x01\x12s\n" +
+	"\x11GetClusterVersion\x12*.cairn.cluster.v1.GetClusterVersionRequest\x1a+.cairn.cluster.v1.GetClusterVersionResponse\"\x05\u0083\x1c\x01\x05\x12m\n" +
+	"\x0fFinalizeUpgrade\x12(.cairn.cluster.v1.FinalizeUpgradeRequest\x1a).cairn.cluster.v1.FinalizeUpgradeResponse\"\x05\u0083\x1c\x01\aB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
 
 var (
 	file_api_clusterpb_cluster_proto_rawDescOnce sync.Once
@@ -5171,231 +5195,258 @@ func file_api_clusterpb_cluster_proto_rawDescGZIP() []byte {
 var file_api_clusterpb_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
 var file_api_clusterpb_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
 var file_api_clusterpb_cluster_proto_goTypes = []any{
-	(NodeChange)(0),                 // 0: cairn.cluster.v1.NodeChange
-	(OperationChange)(0),            // 1: cairn.cluster.v1.OperationChange
-	(CheckPart)(0),                  // 2: cairn.cluster.v1.CheckPart
-	(Security)(0),                   // 3: cairn.cluster.v1.Security
-	(FailureKind)(0),                // 4: cairn.cluster.v1.FailureKind
-	(*ListNodesRequest)(nil),        // 5: cairn.cluster.v1.ListNodesRequest
-	(*ListNodesResponse)(nil),       // 6: cairn.cluster.v1.ListNodesResponse
-	(*NodeInfo)(nil),                // 7: cairn.cluster.v1.NodeInfo
-	(*ChangeNodeRequest)(nil),       // 8: cairn.cluster.v1.ChangeNodeRequest
-	(*ChangeNodeResponse)(nil),      // 9: cairn.cluster.v1.ChangeNodeResponse
-	(*StartOperationRequest)(nil),   // 10: cairn.cluster.v1.StartOperationRequest
-	(*StartOperationResponse)(nil),  // 11: cairn.cluster.v1.StartOperationResponse
-	(*ListOperationsRequest)(nil),   // 12: cairn.cluster.v1.ListOperationsRequest
-	(*ListOperationsResponse)(nil),  // 13: cairn.cluster.v1.ListOperationsResponse
-	(*ChangeOperationRequest)(nil),  // 14: cairn.cluster.v1.ChangeOperationRequest
-	(*ChangeOperationResponse)(nil), // 15: cairn.cluster.v1.ChangeOperationResponse
-	(*WatchOperationRequest)(nil),   // 16: cairn.cluster.v1.WatchOperationRequest
-	(*WatchOperationResponse)(nil),  // 17: cairn.cluster.v1.WatchOperationResponse
-	(*GetPolicyRequest)(nil),        // 18: cairn.cluster.v1.GetPolicyRequest
-	(*GetPolicyResponse)(nil),       // 19: cairn.cluster.v1.GetPolicyResponse
-	(*SetPolicyRequest)(nil),        // 20: cairn.cluster.v1.SetPolicyRequest
-	(*SetPolicyResponse)(nil),       // 21: cairn.cluster.v1.SetPolicyResponse
-	(*SafeToStopRequest)(nil),       // 22: cairn.cluster.v1.SafeToStopRequest
-	(*SafeToStopResponse)(nil),      // 23: cairn.cluster.v1.SafeToStopResponse
-	(*StopFinding)(nil),             // 24: cairn.cluster.v1.StopFinding
-	(*ExplainRangeRequest)(nil),     // 25: cairn.cluster.v1.ExplainRangeRequest
-	(*ExplainRangeResponse)(nil),    // 26: cairn.cluster.v1.ExplainRangeResponse
-	(*TransferRangeRequest)(nil),    // 27: cairn.cluster.v1.TransferRangeRequest
-	(*TransferRangeResponse)(nil),   // 28: cairn.cluster.v1.TransferRangeResponse
-	(*CheckRequest)(nil),            // 29: cairn.cluster.v1.CheckRequest
-	(*CheckResponse)(nil),           // 30: cairn.cluster.v1.CheckResponse
-	(*CheckProgress)(nil),           // 31: cairn.cluster.v1.CheckProgress
-	(*CheckFinding)(nil),            // 32: cairn.cluster.v1.CheckFinding
-	(*CheckUnseen)(nil),             // 33: cairn.cluster.v1.CheckUnseen
-	(*CheckSummary)(nil),            // 34: cairn.cluster.v1.CheckSummary
-	(*CreateKeyspaceRequest)(nil),   // 35: cairn.cluster.v1.CreateKeyspaceRequest
-	(*ChangeShardRequest)(nil),      // 36: cairn.cluster.v1.ChangeShardRequest
-	(*ChangeShardResponse)(nil),     // 37: cairn.cluster.v1.ChangeShardResponse
-	(*CreateKeyspaceResponse)(nil),  // 38: cairn.cluster.v1.CreateKeyspaceResponse
-	(*DropKeyspaceRequest)(nil),     // 39: cairn.cluster.v1.DropKeyspaceRequest
-	(*DropKeyspaceResponse)(nil),    // 40: cairn.cluster.v1.DropKeyspaceResponse
-	(*ListKeyspacesRequest)(nil),    // 41: cairn.cluster.v1.ListKeyspacesRequest
-	(*ListKeyspacesResponse)(nil),   // 42: cairn.cluster.v1.ListKeyspacesResponse
-	(*ListRangesRequest)(nil),       // 43: cairn.cluster.v1.ListRangesRequest
-	(*ListRangesResponse)(nil),      // 44: cairn.cluster.v1.ListRangesResponse
-	(*IndexedRange)(nil),            // 45: cairn.cluster.v1.IndexedRange
-	(*SplitRangeRequest)(nil),       // 46: cairn.cluster.v1.SplitRangeRequest
-	(*MergeRangeRequest)(nil),       // 47: cairn.cluster.v1.MergeRangeRequest
-	(*MergeRangeResponse)(nil),      // 48: cairn.cluster.v1.MergeRangeResponse
-	(*SplitRangeResponse)(nil),      // 49: cairn.cluster.v1.SplitRangeResponse
-	(*IdentityRequest)(nil),         // 50: cairn.cluster.v1.IdentityRequest
-	(*IdentityResponse)(nil),        // 51: cairn.cluster.v1.IdentityResponse
-	(*InitRequest)(nil),             // 52: cairn.cluster.v1.InitRequest
-	(*InitResponse)(nil),            // 53: cairn.cluster.v1.InitResponse
-	(*JoinRequest)(nil),             // 54: cairn.cluster.v1.JoinRequest
-	(*JoinResponse)(nil),            // 55: cairn.cluster.v1.JoinResponse
-	(*ConsentRequest)(nil),          // 56: cairn.cluster.v1.ConsentRequest
-	(*ConsentResponse)(nil),         // 57: cairn.cluster.v1.ConsentResponse
-	(*AnnounceRequest)(nil),         // 58: cairn.cluster.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),        // 59: cairn.cluster.v1.AnnounceResponse
-	(*StatusRequest)(nil),           // 60: cairn.cluster.v1.StatusRequest
-	(*StatusResponse)(nil),          // 61: cairn.cluster.v1.StatusResponse
-	(*NodeEntry)(nil),               // 62: cairn.cluster.v1.NodeEntry
-	(*SupportEntry)(nil),            // 63: cairn.cluster.v1.SupportEntry
-	(*RangeEntry)(nil),              // 64: cairn.cluster.v1.RangeEntry
-	(*Lease)(nil),                   // 65: cairn.cluster.v1.Lease
-	(*ReplicaEntry)(nil),            // 66: cairn.cluster.v1.ReplicaEntry
-	(*NodeStatusRequest)(nil),       // 67: cairn.cluster.v1.NodeStatusRequest
-	(*NodeStatusResponse)(nil),      // 68: cairn.cluster.v1.NodeStatusResponse
-	(*StoreMetrics)(nil),            // 69: cairn.cluster.v1.StoreMetrics
-	(*ReplicaStatus)(nil),           // 70: cairn.cluster.v1.ReplicaStatus
-	(*Progress)(nil),                // 71: cairn.cluster.v1.Progress
-	(*Route)(nil),                   // 72: cairn.cluster.v1.Route
-	(*NodeAddress)(nil),             // 73: cairn.cluster.v1.NodeAddress
-	(*Failure)(nil),                 // 74: cairn.cluster.v1.Failure
-	(*metapb.NodeRecord)(nil),       // 75: cairn.meta.v1.NodeRecord
-	(*metapb.NodeHealth)(nil),       // 76: cairn.meta.v1.NodeHealth
-	(*metapb.Operation)(nil),        // 77: cairn.meta.v1.Operation
-	(*metapb.PolicyRecord)(nil),     // 78: cairn.meta.v1.PolicyRecord
-	(*metapb.Explanation)(nil),      // 79: cairn.meta.v1.Explanation
-	(*metapb.ShardGroup)(nil),       // 80: cairn.meta.v1.ShardGroup
-	(*metapb.PlacementPolicy)(nil),  // 81: cairn.meta.v1.PlacementPolicy
-	(*metapb.RangeDescriptor)(nil),  // 82: cairn.meta.v1.RangeDescriptor
-	(*metapb.KeyspaceRecord)(nil),   // 83: cairn.meta.v1.KeyspaceRecord
-	(*metapb.Lineage)(nil),          // 84: cairn.meta.v1.Lineage
-	(*ShardGroupStatus)(nil),        // 85: cairn.cluster.v1.ShardGroupStatus
-	(metapb.ReplicaRole)(0),         // 86: cairn.meta.v1.ReplicaRole
-	(*ListShardsRequest)(nil),       // 87: cairn.cluster.v1.ListShardsRequest
-	(*ListEventsRequest)(nil),       // 88: cairn.cluster.v1.ListEventsRequest
-	(*AgentStatus)(nil),             // 89: cairn.cluster.v1.AgentStatus
-	(*ShardStatus)(nil),             // 90: cairn.cluster.v1.ShardStatus
-	(*ShardCopying)(nil),            // 91: cairn.cluster.v1.ShardCopying
-	(*ListEventsResponse)(nil),      // 92: cairn.cluster.v1.ListEventsResponse
-	(*ListShardsResponse)(nil),      // 93: cairn.cluster.v1.ListShardsResponse
+	(NodeChange)(0),                   // 0: cairn.cluster.v1.NodeChange
+	(OperationChange)(0),              // 1: cairn.cluster.v1.OperationChange
+	(CheckPart)(0),                    // 2: cairn.cluster.v1.CheckPart
+	(Security)(0),                     // 3: cairn.cluster.v1.Security
+	(FailureKind)(0),                  // 4: cairn.cluster.v1.FailureKind
+	(*ListNodesRequest)(nil),          // 5: cairn.cluster.v1.ListNodesRequest
+	(*ListNodesResponse)(nil),         // 6: cairn.cluster.v1.ListNodesResponse
+	(*NodeInfo)(nil),                  // 7: cairn.cluster.v1.NodeInfo
+	(*ChangeNodeRequest)(nil),         // 8: cairn.cluster.v1.ChangeNodeRequest
+	(*ChangeNodeResponse)(nil),        // 9: cairn.cluster.v1.ChangeNodeResponse
+	(*StartOperationRequest)(nil),     // 10: cairn.cluster.v1.StartOperationRequest
+	(*StartOperationResponse)(nil),    // 11: cairn.cluster.v1.StartOperationResponse
+	(*ListOperationsRequest)(nil),     // 12: cairn.cluster.v1.ListOperationsRequest
+	(*ListOperationsResponse)(nil),    // 13: cairn.cluster.v1.ListOperationsResponse
+	(*ChangeOperationRequest)(nil),    // 14: cairn.cluster.v1.ChangeOperationRequest
+	(*ChangeOperationResponse)(nil),   // 15: cairn.cluster.v1.ChangeOperationResponse
+	(*WatchOperationRequest)(nil),     // 16: cairn.cluster.v1.WatchOperationRequest
+	(*WatchOperationResponse)(nil),    // 17: cairn.cluster.v1.WatchOperationResponse
+	(*GetPolicyRequest)(nil),          // 18: cairn.cluster.v1.GetPolicyRequest
+	(*GetPolicyResponse)(nil),         // 19: cairn.cluster.v1.GetPolicyResponse
+	(*SetPolicyRequest)(nil),          // 20: cairn.cluster.v1.SetPolicyRequest
+	(*SetPolicyResponse)(nil),         // 21: cairn.cluster.v1.SetPolicyResponse
+	(*SafeToStopRequest)(nil),         // 22: cairn.cluster.v1.SafeToStopRequest
+	(*SafeToStopResponse)(nil),        // 23: cairn.cluster.v1.SafeToStopResponse
+	(*StopFinding)(nil),               // 24: cairn.cluster.v1.StopFinding
+	(*ExplainRangeRequest)(nil),       // 25: cairn.cluster.v1.ExplainRangeRequest
+	(*ExplainRangeResponse)(nil),      // 26: cairn.cluster.v1.ExplainRangeResponse
+	(*TransferRangeRequest)(nil),      // 27: cairn.cluster.v1.TransferRangeRequest
+	(*TransferRangeResponse)(nil),     // 28: cairn.cluster.v1.TransferRangeResponse
+	(*CheckRequest)(nil),              // 29: cairn.cluster.v1.CheckRequest
+	(*CheckResponse)(nil),             // 30: cairn.cluster.v1.CheckResponse
+	(*CheckProgress)(nil),             // 31: cairn.cluster.v1.CheckProgress
+	(*CheckFinding)(nil),              // 32: cairn.cluster.v1.CheckFinding
+	(*CheckUnseen)(nil),               // 33: cairn.cluster.v1.CheckUnseen
+	(*CheckSummary)(nil),              // 34: cairn.cluster.v1.CheckSummary
+	(*CreateKeyspaceRequest)(nil),     // 35: cairn.cluster.v1.CreateKeyspaceRequest
+	(*ChangeShardRequest)(nil),        // 36: cairn.cluster.v1.ChangeShardRequest
+	(*ChangeShardResponse)(nil),       // 37: cairn.cluster.v1.ChangeShardResponse
+	(*CreateKeyspaceResponse)(nil),    // 38: cairn.cluster.v1.CreateKeyspaceResponse
+	(*DropKeyspaceRequest)(nil),       // 39: cairn.cluster.v1.DropKeyspaceRequest
+	(*DropKeyspaceResponse)(nil),      // 40: cairn.cluster.v1.DropKeyspaceResponse
+	(*ListKeyspacesRequest)(nil),      // 41: cairn.cluster.v1.ListKeyspacesRequest
+	(*ListKeyspacesResponse)(nil),     // 42: cairn.cluster.v1.ListKeyspacesResponse
+	(*ListRangesRequest)(nil),         // 43: cairn.cluster.v1.ListRangesRequest
+	(*ListRangesResponse)(nil),        // 44: cairn.cluster.v1.ListRangesResponse
+	(*IndexedRange)(nil),              // 45: cairn.cluster.v1.IndexedRange
+	(*SplitRangeRequest)(nil),         // 46: cairn.cluster.v1.SplitRangeRequest
+	(*MergeRangeRequest)(nil),         // 47: cairn.cluster.v1.MergeRangeRequest
+	(*MergeRangeResponse)(nil),        // 48: cairn.cluster.v1.MergeRangeResponse
+	(*SplitRangeResponse)(nil),        // 49: cairn.cluster.v1.SplitRangeResponse
+	(*IdentityRequest)(nil),           // 50: cairn.cluster.v1.IdentityRequest
+	(*IdentityResponse)(nil),          // 51: cairn.cluster.v1.IdentityResponse
+	(*InitRequest)(nil),               // 52: cairn.cluster.v1.InitRequest
+	(*InitResponse)(nil),              // 53: cairn.cluster.v1.InitResponse
+	(*JoinRequest)(nil),               // 54: cairn.cluster.v1.JoinRequest
+	(*JoinResponse)(nil),              // 55: cairn.cluster.v1.JoinResponse
+	(*ConsentRequest)(nil),            // 56: cairn.cluster.v1.ConsentRequest
+	(*ConsentResponse)(nil),           // 57: cairn.cluster.v1.ConsentResponse
+	(*AnnounceRequest)(nil),           // 58: cairn.cluster.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),          // 59: cairn.cluster.v1.AnnounceResponse
+	(*StatusRequest)(nil),             // 60: cairn.cluster.v1.StatusRequest
+	(*StatusResponse)(nil),            // 61: cairn.cluster.v1.StatusResponse
+	(*NodeEntry)(nil),                 // 62: cairn.cluster.v1.NodeEntry
+	(*SupportEntry)(nil),              // 63: cairn.cluster.v1.SupportEntry
+	(*RangeEntry)(nil),                // 64: cairn.cluster.v1.RangeEntry
+	(*Lease)(nil),                     // 65: cairn.cluster.v1.Lease
+	(*ReplicaEntry)(nil),              // 66: cairn.cluster.v1.ReplicaEntry
+	(*NodeStatusRequest)(nil),         // 67: cairn.cluster.v1.NodeStatusRequest
+	(*NodeStatusResponse)(nil),        // 68: cairn.cluster.v1.NodeStatusResponse
+	(*StoreMetrics)(nil),              // 69: cairn.cluster.v1.StoreMetrics
+	(*ReplicaStatus)(nil),             // 70: cairn.cluster.v1.ReplicaStatus
+	(*Progress)(nil),                  // 71: cairn.cluster.v1.Progress
+	(*Route)(nil),                     // 72: cairn.cluster.v1.Route
+	(*NodeAddress)(nil),               // 73: cairn.cluster.v1.NodeAddress
+	(*Failure)(nil),                   // 74: cairn.cluster.v1.Failure
+	(*metapb.NodeRecord)(nil),         // 75: cairn.meta.v1.NodeRecord
+	(*metapb.NodeHealth)(nil),         // 76: cairn.meta.v1.NodeHealth
+	(*metapb.Operation)(nil),          // 77: cairn.meta.v1.Operation
+	(*metapb.PolicyRecord)(nil),       // 78: cairn.meta.v1.PolicyRecord
+	(*metapb.Explanation)(nil),        // 79: cairn.meta.v1.Explanation
+	(*metapb.ShardGroup)(nil),         // 80: cairn.meta.v1.ShardGroup
+	(*metapb.PlacementPolicy)(nil),    // 81: cairn.meta.v1.PlacementPolicy
+	(*metapb.RangeDescriptor)(nil),    // 82: cairn.meta.v1.RangeDescriptor
+	(*metapb.KeyspaceRecord)(nil),     // 83: cairn.meta.v1.KeyspaceRecord
+	(*metapb.Lineage)(nil),            // 84: cairn.meta.v1.Lineage
+	(*ShardGroupStatus)(nil),          // 85: cairn.cluster.v1.ShardGroupStatus
+	(*metapb.NodeReport)(nil),         // 86: cairn.meta.v1.NodeReport
+	(metapb.ReplicaRole)(0),           // 87: cairn.meta.v1.ReplicaRole
+	(*ListShardsRequest)(nil),         // 88: cairn.cluster.v1.ListShardsRequest
+	(*ListEventsRequest)(nil),         // 89: cairn.cluster.v1.ListEventsRequest
+	(*AgentStatus)(nil),               // 90: cairn.cluster.v1.AgentStatus
+	(*ShardStatus)(nil),               // 91: cairn.cluster.v1.ShardStatus
+	(*ShardCopying)(nil),              // 92: cairn.cluster.v1.ShardCopying
+	(*ListEventsResponse)(nil),        // 93: cairn.cluster.v1.ListEventsResponse
+	(*SetConfigRequest)(nil),          // 94: cairn.cluster.v1.SetConfigRequest
+	(*GetConfigRequest)(nil),          // 95: cairn.cluster.v1.GetConfigRequest
+	(*ListConfigsRequest)(nil),        // 96: cairn.cluster.v1.ListConfigsRequest
+	(*WatchConfigRequest)(nil),        // 97: cairn.cluster.v1.WatchConfigRequest
+	(*GetClusterVersionRequest)(nil),  // 98: cairn.cluster.v1.GetClusterVersionRequest
+	(*FinalizeUpgradeRequest)(nil),    // 99: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*ListShardsResponse)(nil),        // 100: cairn.cluster.v1.ListShardsResponse
+	(*SetConfigResponse)(nil),         // 101: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 102: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 103: cairn.cluster.v1.ListConfigsResponse
+	(*WatchConfigResponse)(nil),       // 104: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 105: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 106: cairn.cluster.v1.FinalizeUpgradeResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
-	7,  // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
-	75, // 1: cairn.cluster.v1.NodeInfo.record:type_name -> cairn.meta.v1.NodeRecord
-	76, // 2: cairn.cluster.v1.NodeInfo.health:type_name -> cairn.meta.v1.NodeHealth
-	0,  // 3: cairn.cluster.v1.ChangeNodeRequest.change:type_name -> cairn.cluster.v1.NodeChange
-	75, // 4: cairn.cluster.v1.ChangeNodeResponse.record:type_name -> cairn.meta.v1.NodeRecord
-	77, // 5: cairn.cluster.v1.StartOperationRequest.operation:type_name -> cairn.meta.v1.Operation
-	77, // 6: cairn.cluster.v1.StartOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	77, // 7: cairn.cluster.v1.ListOperationsResponse.operations:type_name -> cairn.meta.v1.Operation
-	1,  // 8: cairn.cluster.v1.ChangeOperationRequest.change:type_name -> cairn.cluster.v1.OperationChange
-	77, // 9: cairn.cluster.v1.ChangeOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	77, // 10: cairn.cluster.v1.WatchOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	78, // 11: cairn.cluster.v1.GetPolicyResponse.stored:type_name -> cairn.meta.v1.PolicyRecord
-	78, // 12: cairn.cluster.v1.GetPolicyResponse.effective:type_name -> cairn.meta.v1.PolicyRecord
-	78, // 13: cairn.cluster.v1.SetPolicyRequest.policy:type_name -> cairn.meta.v1.PolicyRecord
-	78, // 14: cairn.cluster.v1.SetPolicyResponse.policy:type_name -> cairn.meta.v1.PolicyRecord
-	24, // 15: cairn.cluster.v1.SafeToStopResponse.findings:type_name -> cairn.cluster.v1.StopFinding
-	79, // 16: cairn.cluster.v1.ExplainRangeResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	31, // 17: cairn.cluster.v1.CheckResponse.progress:type_name -> cairn.cluster.v1.CheckProgress
-	32, // 18: cairn.cluster.v1.CheckResponse.finding:type_name -> cairn.cluster.v1.CheckFinding
-	33, // 19: cairn.cluster.v1.CheckResponse.unseen:type_name -> cairn.cluster.v1.CheckUnseen
-	34, // 20: cairn.cluster.v1.CheckResponse.summary:type_name -> cairn.cluster.v1.CheckSummary
-	2,  // 21: cairn.cluster.v1.CheckFinding.part:type_name -> cairn.cluster.v1.CheckPart
-	80, // 22: cairn.cluster.v1.CreateKeyspaceRequest.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	81, // 23: cairn.cluster.v1.CreateKeyspaceRequest.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	82, // 24: cairn.cluster.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	83, // 25: cairn.cluster.v1.CreateKeyspaceResponse.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	83, // 26: cairn.cluster.v1.ListKeyspacesResponse.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
-	45, // 27: cairn.cluster.v1.ListRangesResponse.ranges:type_name -> cairn.cluster.v1.IndexedRange
-	82, // 28: cairn.cluster.v1.IndexedRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	82, // 29: cairn.cluster.v1.MergeRangeResponse.merged:type_name -> cairn.meta.v1.RangeDescriptor
-	82, // 30: cairn.cluster.v1.SplitRangeResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	82, // 31: cairn.cluster.v1.SplitRangeResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	75, // 32: cairn.cluster.v1.JoinRequest.node:type_name -> cairn.meta.v1.NodeRecord
-	84, // 33: cairn.cluster.v1.JoinRequest.lineage:type_name -> cairn.meta.v1.Lineage
-	75, // 34: cairn.cluster.v1.JoinResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
-	82, // 35: cairn.cluster.v1.JoinResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
-	75, // 36: cairn.cluster.v1.AnnounceRequest.node:type_name -> cairn.meta.v1.NodeRecord
-	84, // 37: cairn.cluster.v1.AnnounceRequest.lineage:type_name -> cairn.meta.v1.Lineage
-	75, // 38: cairn.cluster.v1.AnnounceResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
-	82, // 39: cairn.cluster.v1.AnnounceResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
-	62, // 40: cairn.cluster.v1.StatusResponse.nodes:type_name -> cairn.cluster.v1.NodeEntry
-	64, // 41: cairn.cluster.v1.StatusResponse.ranges:type_name -> cairn.cluster.v1.RangeEntry
-	85, // 42: cairn.cluster.v1.StatusResponse.shard_groups:type_name -> cairn.cluster.v1.ShardGroupStatus
-	75, // 43: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
-	3,  // 44: cairn.cluster.v1.NodeEntry.security:type_name -> cairn.cluster.v1.Security
-	63, // 45: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
-	82, // 46: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	66, // 47: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
-	65, // 48: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
-	86, // 49: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
-	87, // 50: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
-	88, // 51: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
-	75, // 52: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
-	70, // 53: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
-	69, // 54: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
-	63, // 55: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
-	89, // 56: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
-	90, // 57: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	3,  // 58: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
-	91, // 59: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
-	92, // 60: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
-	82, // 61: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	71, // 62: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
-	65, // 63: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
-	82, // 64: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
-	73, // 65: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
-	4,  // 66: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
-	82, // 67: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
-	50, // 68: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
-	52, // 69: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
-	54, // 70: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
-	56, // 71: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
-	58, // 72: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
-	60, // 73: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
-	67, // 74: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
-	35, // 75: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
-	39, // 76: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
-	41, // 77: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
-	43, // 78: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
-	46, // 79: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
-	29, // 80: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
-	47, // 81: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
-	36, // 82: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
-	5,  // 83: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
-	8,  // 84: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
-	10, // 85: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
-	12, // 86: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
-	14, // 87: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
-	16, // 88: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
-	18, // 89: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
-	20, // 90: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
-	22, // 91: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
-	25, // 92: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
-	27, // 93: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
-	87, // 94: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
-	88, // 95: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
-	51, // 96: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	53, // 97: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	55, // 98: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	57, // 99: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	59, // 100: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	61, // 101: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	68, // 102: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	38, // 103: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	40, // 104: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	42, // 105: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	44, // 106: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	49, // 107: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	30, // 108: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	48, // 109: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	37, // 110: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	6,  // 111: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	9,  // 112: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	11, // 113: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	13, // 114: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	15, // 115: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	17, // 116: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	19, // 117: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	21, // 118: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	23, // 119: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	26, // 120: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	28, // 121: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	93, // 122: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	92, // 123: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	96, // [96:124] is the sub-list for method output_type
-	68, // [68:96] is the sub-list for method input_type
-	68, // [68:68] is the sub-list for extension type_name
-	68, // [68:68] is the sub-list for extension extendee
-	0,  // [0:68] is the sub-list for field type_name
+	7,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
+	75,  // 1: cairn.cluster.v1.NodeInfo.record:type_name -> cairn.meta.v1.NodeRecord
+	76,  // 2: cairn.cluster.v1.NodeInfo.health:type_name -> cairn.meta.v1.NodeHealth
+	0,   // 3: cairn.cluster.v1.ChangeNodeRequest.change:type_name -> cairn.cluster.v1.NodeChange
+	75,  // 4: cairn.cluster.v1.ChangeNodeResponse.record:type_name -> cairn.meta.v1.NodeRecord
+	77,  // 5: cairn.cluster.v1.StartOperationRequest.operation:type_name -> cairn.meta.v1.Operation
+	77,  // 6: cairn.cluster.v1.StartOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	77,  // 7: cairn.cluster.v1.ListOperationsResponse.operations:type_name -> cairn.meta.v1.Operation
+	1,   // 8: cairn.cluster.v1.ChangeOperationRequest.change:type_name -> cairn.cluster.v1.OperationChange
+	77,  // 9: cairn.cluster.v1.ChangeOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	77,  // 10: cairn.cluster.v1.WatchOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	78,  // 11: cairn.cluster.v1.GetPolicyResponse.stored:type_name -> cairn.meta.v1.PolicyRecord
+	78,  // 12: cairn.cluster.v1.GetPolicyResponse.effective:type_name -> cairn.meta.v1.PolicyRecord
+	78,  // 13: cairn.cluster.v1.SetPolicyRequest.policy:type_name -> cairn.meta.v1.PolicyRecord
+	78,  // 14: cairn.cluster.v1.SetPolicyResponse.policy:type_name -> cairn.meta.v1.PolicyRecord
+	24,  // 15: cairn.cluster.v1.SafeToStopResponse.findings:type_name -> cairn.cluster.v1.StopFinding
+	79,  // 16: cairn.cluster.v1.ExplainRangeResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	31,  // 17: cairn.cluster.v1.CheckResponse.progress:type_name -> cairn.cluster.v1.CheckProgress
+	32,  // 18: cairn.cluster.v1.CheckResponse.finding:type_name -> cairn.cluster.v1.CheckFinding
+	33,  // 19: cairn.cluster.v1.CheckResponse.unseen:type_name -> cairn.cluster.v1.CheckUnseen
+	34,  // 20: cairn.cluster.v1.CheckResponse.summary:type_name -> cairn.cluster.v1.CheckSummary
+	2,   // 21: cairn.cluster.v1.CheckFinding.part:type_name -> cairn.cluster.v1.CheckPart
+	80,  // 22: cairn.cluster.v1.CreateKeyspaceRequest.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	81,  // 23: cairn.cluster.v1.CreateKeyspaceRequest.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	82,  // 24: cairn.cluster.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	83,  // 25: cairn.cluster.v1.CreateKeyspaceResponse.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	83,  // 26: cairn.cluster.v1.ListKeyspacesResponse.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
+	45,  // 27: cairn.cluster.v1.ListRangesResponse.ranges:type_name -> cairn.cluster.v1.IndexedRange
+	82,  // 28: cairn.cluster.v1.IndexedRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	82,  // 29: cairn.cluster.v1.MergeRangeResponse.merged:type_name -> cairn.meta.v1.RangeDescriptor
+	82,  // 30: cairn.cluster.v1.SplitRangeResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	82,  // 31: cairn.cluster.v1.SplitRangeResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	75,  // 32: cairn.cluster.v1.JoinRequest.node:type_name -> cairn.meta.v1.NodeRecord
+	84,  // 33: cairn.cluster.v1.JoinRequest.lineage:type_name -> cairn.meta.v1.Lineage
+	75,  // 34: cairn.cluster.v1.JoinResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
+	82,  // 35: cairn.cluster.v1.JoinResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
+	75,  // 36: cairn.cluster.v1.AnnounceRequest.node:type_name -> cairn.meta.v1.NodeRecord
+	84,  // 37: cairn.cluster.v1.AnnounceRequest.lineage:type_name -> cairn.meta.v1.Lineage
+	75,  // 38: cairn.cluster.v1.AnnounceResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
+	82,  // 39: cairn.cluster.v1.AnnounceResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
+	62,  // 40: cairn.cluster.v1.StatusResponse.nodes:type_name -> cairn.cluster.v1.NodeEntry
+	64,  // 41: cairn.cluster.v1.StatusResponse.ranges:type_name -> cairn.cluster.v1.RangeEntry
+	85,  // 42: cairn.cluster.v1.StatusResponse.shard_groups:type_name -> cairn.cluster.v1.ShardGroupStatus
+	75,  // 43: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
+	3,   // 44: cairn.cluster.v1.NodeEntry.security:type_name -> cairn.cluster.v1.Security
+	63,  // 45: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
+	86,  // 46: cairn.cluster.v1.NodeEntry.report:type_name -> cairn.meta.v1.NodeReport
+	82,  // 47: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	66,  // 48: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
+	65,  // 49: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
+	87,  // 50: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
+	88,  // 51: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
+	89,  // 52: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
+	75,  // 53: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
+	70,  // 54: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
+	69,  // 55: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
+	63,  // 56: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
+	90,  // 57: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
+	91,  // 58: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
+	3,   // 59: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
+	92,  // 60: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
+	93,  // 61: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
+	86,  // 62: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
+	82,  // 63: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	71,  // 64: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
+	65,  // 65: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
+	82,  // 66: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
+	73,  // 67: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
+	4,   // 68: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
+	82,  // 69: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
+	50,  // 70: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
+	52,  // 71: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
+	54,  // 72: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
+	56,  // 73: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
+	58,  // 74: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
+	60,  // 75: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
+	67,  // 76: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
+	35,  // 77: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
+	39,  // 78: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
+	41,  // 79: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
+	43,  // 80: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
+	46,  // 81: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
+	29,  // 82: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
+	47,  // 83: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
+	36,  // 84: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
+	5,   // 85: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
+	8,   // 86: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
+	10,  // 87: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
+	12,  // 88: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
+	14,  // 89: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
+	16,  // 90: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
+	18,  // 91: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
+	20,  // 92: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
+	22,  // 93: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
+	25,  // 94: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
+	27,  // 95: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
+	88,  // 96: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
+	89,  // 97: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
+	94,  // 98: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
+	95,  // 99: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
+	96,  // 100: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
+	97,  // 101: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
+	98,  // 102: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
+	99,  // 103: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
+	51,  // 104: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	53,  // 105: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	55,  // 106: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	57,  // 107: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	59,  // 108: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	61,  // 109: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	68,  // 110: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38,  // 111: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40,  // 112: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42,  // 113: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	44,  // 114: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	49,  // 115: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30,  // 116: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	48,  // 117: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37,  // 118: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,   // 119: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,   // 120: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11,  // 121: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	13,  // 122: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15,  // 123: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17,  // 124: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19,  // 125: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21,  // 126: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23,  // 127: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26,  // 128: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28,  // 129: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	100, // 130: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	93,  // 131: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	101, // 132: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	102, // 133: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	103, // 134: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	104, // 135: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	105, // 136: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	106, // 137: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	104, // [104:138] is the sub-list for method output_type
+	70,  // [70:104] is the sub-list for method input_type
+	70,  // [70:70] is the sub-list for extension type_name
+	70,  // [70:70] is the sub-list for extension extendee
+	0,   // [0:70] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_cluster_proto_init() }
@@ -5403,6 +5454,7 @@ func file_api_clusterpb_cluster_proto_init() {
 	if File_api_clusterpb_cluster_proto != nil {
 		return
 	}
+	file_api_clusterpb_config_proto_init()
 	file_api_clusterpb_shard_proto_init()
 	file_api_clusterpb_cluster_proto_msgTypes[25].OneofWrappers = []any{
 		(*CheckResponse_Progress)(nil),

@@ -35,8 +35,9 @@ const (
 	Kind_KIND_COPY_DELETED   Kind = 6
 	Kind_KIND_AGENT_DETACHED Kind = 7
 	Kind_KIND_AGENT_ATTACHED Kind = 8
-	Kind_KIND_CALLED         Kind = 20 // audit: a call that needs root, operator or admin, or a join, with its outcome
-	Kind_KIND_DENIED         Kind = 21 // audit: a call was refused for its caller's identity, permissions or limits
+	Kind_KIND_ROLLOUT        Kind = 20 // a rollout took a step, or the node applied or refused a target
+	Kind_KIND_CALLED         Kind = 30 // audit: a call that needs root, operator or admin, or a join, with its outcome
+	Kind_KIND_DENIED         Kind = 31 // audit: a call was refused for its caller's identity, permissions or limits
 )
 
 // Enum value maps for Kind.
@@ -51,8 +52,9 @@ var (
 		6:  "KIND_COPY_DELETED",
 		7:  "KIND_AGENT_DETACHED",
 		8:  "KIND_AGENT_ATTACHED",
-		20: "KIND_CALLED",
-		21: "KIND_DENIED",
+		20: "KIND_ROLLOUT",
+		30: "KIND_CALLED",
+		31: "KIND_DENIED",
 	}
 	Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":    0,
@@ -64,8 +66,9 @@ var (
 		"KIND_COPY_DELETED":   6,
 		"KIND_AGENT_DETACHED": 7,
 		"KIND_AGENT_ATTACHED": 8,
-		"KIND_CALLED":         20,
-		"KIND_DENIED":         21,
+		"KIND_ROLLOUT":        20,
+		"KIND_CALLED":         30,
+		"KIND_DENIED":         31,
 	}
 )
 
@@ -325,7 +328,7 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12*\n" +
 	"\x05kinds\x18\x04 \x03(\x0e2\x14.cairn.event.v1.KindR\x05kinds\x12*\n" +
 	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicrosB\b\n" +
-	"\x06_shard*\xf5\x01\n" +
+	"\x06_shard*\x87\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13KIND_LEADER_CHANGED\x10\x01\x12\x16\n" +
@@ -335,9 +338,10 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\x11KIND_COPY_UNKNOWN\x10\x05\x12\x15\n" +
 	"\x11KIND_COPY_DELETED\x10\x06\x12\x17\n" +
 	"\x13KIND_AGENT_DETACHED\x10\a\x12\x17\n" +
-	"\x13KIND_AGENT_ATTACHED\x10\b\x12\x0f\n" +
-	"\vKIND_CALLED\x10\x14\x12\x0f\n" +
-	"\vKIND_DENIED\x10\x15B&Z$github.com/cairndb/cairn/api/eventpbb\x06proto3"
+	"\x13KIND_AGENT_ATTACHED\x10\b\x12\x10\n" +
+	"\fKIND_ROLLOUT\x10\x14\x12\x0f\n" +
+	"\vKIND_CALLED\x10\x1e\x12\x0f\n" +
+	"\vKIND_DENIED\x10\x1fB&Z$github.com/cairndb/cairn/api/eventpbb\x06proto3"
 
 var (
 	file_api_eventpb_event_proto_rawDescOnce sync.Once

@@ -1,7 +1,9 @@
 package operation
 
 import (
+	"cmp"
 	"slices"
+	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -75,6 +77,12 @@ func (p *Pace) Marked(r *metapb.NodeRecord, now base.Instant) base.Instant {
 	return now
 }
 
+// HoldLeft returns the remaining time of a hold. It counts from the first call, so a hold lasts longer if `sys` changes its leader, but no clock can shorten it.
+func (p *Pace) HoldLeft(op *metapb.Operation, now base.Instant) time.Duration {
+	p.since = cmp.Or(p.since, now)
+	return HoldTime(op) - now.Sub(p.since)
+}
+
 // Observe records what is left. If it has grown, because ranges split or replicas arrived, the measurement starts anew.
 func (p *Pace) Observe(now base.Instant, left, bytes uint64) {
 	if p.since == 0 || left > p.left {
@@ -96,7 +104,7 @@ func (p *Pace) Estimate(now base.Instant) int64 {
 	switch {
 	case p.since == 0 || took <= 0 || p.Stalled(now):
 		return 0
-	case p.bytes > p.rest && p.rest > 0:
+	case p.bytes > p.rest && p.rest > 0 && (p.bytes >= estimateBytes || p.first == p.left):
 		return int64(took * float64(p.rest) / float64(p.bytes-p.rest))
 	case p.first > p.left:
 		return int64(took * float64(p.left) / float64(p.first-p.left))

@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/operation"
 )
 
 // The inputs of a Scheduler, converted for the planner.
@@ -47,6 +48,7 @@ type node struct {
 	view   allocator.Node // as the planner knows it
 
 	slow        base.Instant // since when it has been slow; Never if it is not
+	overloaded  base.Instant // since when its load has been too high; 0 if it is not
 	nextReport  base.Instant // when to ask it for a report again
 	version     uint64       // of its last report
 	incarnation uint64
@@ -220,9 +222,18 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 		DiskBytes: int64(cmp.Or(load.GetDiskBytes(), n.record.DiskBytes)), DiskUsed: int64(load.GetDiskUsed()),
 	}
 	v.LeadWeight = min(v.LeadWeight, 2*v.Weight)
+	switch {
+	case v.Overloaded == "":
+		n.overloaded = 0
+	case n.overloaded == 0:
+		n.overloaded = s.now
+	default:
+		v.OverloadLasts = s.now.Sub(n.overloaded) >= overloadPatience
+	}
 	if op := s.stopping[id]; op != 0 {
-		v.Overloaded = fmt.Sprintf("an operator is about to stop it (operation %d)", op)
-		if v.State == allocator.Failed || v.State == allocator.Suspect { // an operator announced the stop: replace nothing meanwhile
+		v.Cordoned = true // for urgent repairs, which accept an overloaded node
+		v.Overloaded = fmt.Sprintf("operation %d may stop it", op)
+		if v.State == allocator.Failed || v.State == allocator.Suspect { // the stop was announced: replace nothing meanwhile
 			v.State, v.Suspected = allocator.Suspect, 0
 		}
 	}
@@ -250,7 +261,7 @@ func equal(a, b allocator.Node) bool {
 	near := func(x, y, of int64) bool { return x-y <= of/100 && y-x <= of/100 }
 	return slices.Equal(a.Locality, b.Locality) && slices.Equal(a.Attributes, b.Attributes) && a.State == b.State && a.Cordoned == b.Cordoned &&
 		a.Draining == b.Draining && a.Suspected == b.Suspected && a.Slow == b.Slow && a.SlowFor == b.SlowFor && a.Overloaded == b.Overloaded && a.Weight == b.Weight && a.LeadWeight == b.LeadWeight &&
-		a.DiskBytes == b.DiskBytes && near(a.DiskUsed, b.DiskUsed, a.DiskBytes)
+		a.OverloadLasts == b.OverloadLasts && a.DiskBytes == b.DiskBytes && near(a.DiskUsed, b.DiskUsed, a.DiskBytes)
 }
 
 func state(s metapb.NodeState) allocator.NodeState {
@@ -278,19 +289,18 @@ func (s *Scheduler) SetPolicies(records []*metapb.PolicyRecord) {
 	}
 }
 
-// SetOperations replaces all stored operations. nowUnixMicros is wall-clock time, because their deadlines are.
-func (s *Scheduler) SetOperations(ops []*metapb.Operation, nowUnixMicros int64) {
+// SetOperations replaces all stored operations.
+func (s *Scheduler) SetOperations(ops []*metapb.Operation) {
 	relocations, stopping := make(map[base.RangeID]*metapb.Operation), make(map[base.NodeID]uint64)
 	for _, op := range ops {
 		switch {
-		case op.State != metapb.OperationState_OPERATION_STATE_RUNNING:
-		case op.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE:
-			if old := relocations[base.RangeID(op.RangeId)]; old == nil || old.OpId < op.OpId { // the newest request counts
-				relocations[base.RangeID(op.RangeId)] = op
-			}
-		case op.Kind == metapb.OperationKind_OPERATION_KIND_HOLD && op.UntilUnixMicros > nowUnixMicros:
+		case operation.Stopping(op):
 			for _, n := range op.Nodes {
 				stopping[base.NodeID(n)] = op.OpId
+			}
+		case op.State == metapb.OperationState_OPERATION_STATE_RUNNING && op.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE:
+			if old := relocations[base.RangeID(op.RangeId)]; old == nil || old.OpId < op.OpId { // the newest request counts
+				relocations[base.RangeID(op.RangeId)] = op
 			}
 		}
 	}

@@ -42,6 +42,7 @@ type refusal struct {
 var auditedFields = []protoreflect.Name{
 	"name", "user", "role", "keyspace", "key", "range_end", "perm", "permType", "revision", "ID", "targetID", "action", "alarm", "change", "dry_run", "force",
 	"node_id", "node_ids", "to_node", "range_id", "op_id", "operation", "kind", "nodes", "shard", "group", "hold_micros", "node", "address",
+	"rollout", "document", "to", "binary", "scope", "id", "serial", "now", "uses", "ttl_micros",
 	"limits", "requests_per_second", "bytes_per_second", "streams", "watches",
 }
 

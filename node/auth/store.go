@@ -213,10 +213,8 @@ func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm)
 		if size := proto.Size(r.Realm); size > maxRealmBytes && size > proto.Size(before) {
 			return status.Errorf(codes.FailedPrecondition, "etcdserver: the users and roles of a keyspace may take at most %d bytes", maxRealmBytes)
 		}
-		if r.GetEnabled() && !before.GetEnabled() {
-			if err := s.spread(ctx, 0); err != nil { // finds the nodes that would ignore it
-				return err
-			}
+		if err := systable.RequireVersion(ctx, s.cfg.Sys, base.VersionSecurity); err != nil {
+			return err
 		}
 		r.Changes++
 		var t systable.Txn
@@ -278,9 +276,7 @@ func (s *Store) enforceOn(ctx context.Context, n *metapb.NodeRecord, revision in
 		_, err := accesspb.NewEnforcementClient(s.cfg.Conn(id)).Enforce(attempt, &accesspb.EnforceRequest{Revision: revision})
 		cancel()
 		switch {
-		case status.Code(err) == codes.Unimplemented && revision == 0:
-			return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("%s runs a version of Cairn that has no users", id), Instead: "upgrade it first"}
-		case err == nil, status.Code(err) == codes.Unimplemented, n.State == metapb.NodeState_NODE_STATE_JOINING:
+		case err == nil, n.State == metapb.NodeState_NODE_STATE_JOINING: // it may never start
 			return nil
 		case pause(ctx, enforcePause) != nil:
 			return fmt.Errorf("%s does not answer: %w", id, err)

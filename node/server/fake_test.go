@@ -29,6 +29,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/ops"
 	"github.com/cairndb/cairn/node/router"
@@ -95,7 +96,7 @@ func newFakeNode() *fakeNode {
 
 func (n *fakeNode) parts() Parts {
 	return Parts{Router: n, Leases: n.leases, Watches: n, Keyspaces: n, Members: n, Maintenance: n, Operations: n.operations, Store: n, Shards: &nodeshards.Shards{},
-		Users: noUsers{}}
+		Users: noUsers{}, Delivery: delivery.New(delivery.Config{})}
 }
 
 // noUsers is a cluster without users. The tests of package node have real ones.

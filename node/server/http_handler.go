@@ -94,6 +94,7 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	handle("/v3/", auth.Public, overWebSocket(gateway)) // each request becomes a call, which needs its own permission
 	handle("/version", auth.Public, get(cfg.version))
 	handle("/metrics", auth.Viewer, cfg.Metrics)
+	handle("GET /config/{name}", auth.Viewer, http.HandlerFunc(cfg.config))
 	k := &checker{cfg: &cfg}
 	probe := func(route string, f http.HandlerFunc) { handle(route, auth.Public, asAdmin(get(f))) }
 	probe("/health", h.health(k))

@@ -29,13 +29,14 @@ type monitor struct {
 	limit    int64 // that the storage has accepted
 
 	mu      sync.Mutex
-	stale   map[shard.ID]bool // copies to read
-	copying map[shard.ID]bool // copies that send or receive existing data
-	paused  string            // reason why copying is paused
+	stale   map[shard.ID]bool  // copies to read
+	copying map[shard.ID]int64 // sizes of the copies that send or receive existing data
+	paused  string             // reason why copying is paused
+	latency time.Duration      // of the last second
 }
 
 func newMonitor(s *Shards, g *Group) *monitor {
-	return &monitor{s: s, group: g, notified: make(chan struct{}, 1), stale: make(map[shard.ID]bool), copying: make(map[shard.ID]bool)}
+	return &monitor{s: s, group: g, notified: make(chan struct{}, 1), stale: make(map[shard.ID]bool), copying: make(map[shard.ID]int64)}
 }
 
 // notify implements shard.Copy.Notify.
@@ -80,10 +81,7 @@ func (m *monitor) onTick(sweep bool) {
 		}
 	}
 	m.s.store.SetInUse(inUse)
-	m.mu.Lock()
-	copying := slices.Collect(maps.Keys(m.copying))
-	m.mu.Unlock()
-	m.pace(len(active) > 0, len(copying) > 0)
+	m.pace(len(active) > 0, m.readCopying())
 	if !sweep {
 		return
 	}
@@ -98,11 +96,28 @@ func (m *monitor) onTick(sweep bool) {
 		active = append(active, c.shard)
 	}
 	m.sweep = m.sweep[n:]
-	m.markStale(append(active, copying...)...)
+	m.markStale(active...)
+}
+
+// readCopying returns the sizes of the copies that still send or receive existing data.
+func (m *monitor) readCopying() map[uint32]int64 {
+	m.mu.Lock()
+	for id := range m.copying {
+		m.stale[id] = true
+	}
+	m.mu.Unlock()
+	m.readStale()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	sizes := make(map[uint32]int64, len(m.copying))
+	for id, bytes := range m.copying {
+		sizes[uint32(id)] = bytes
+	}
+	return sizes
 }
 
 // pace sets the storage's limit for copying. It repeats the limit while there is copying, because the storage may have restarted.
-func (m *monitor) pace(inUse, copying bool) {
+func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 	t, ok := m.group.Storage.(shard.Throttler)
 	if !ok {
 		return
@@ -116,7 +131,7 @@ func (m *monitor) pace(inUse, copying bool) {
 	policy := m.s.policy.Load()
 	reason := m.pacer.Observe(latency, copying, policy)
 	m.mu.Lock()
-	m.paused = reason
+	m.paused, m.latency = reason, latency
 	m.mu.Unlock()
 	limit := int64(cmp.Or(policy.GetSnapshotBytesPerSecond(), base.SnapshotBytesPerSecond))
 	if reason != "" {
@@ -124,7 +139,7 @@ func (m *monitor) pace(inUse, copying bool) {
 			m.s.cfg.Logger.Info("copying paused", "group", m.group.Name, "reason", reason)
 		}
 	}
-	if (copying || limit != m.limit) && t.LimitCopying(ctx, limit) == nil {
+	if (len(copying) > 0 || limit != m.limit) && t.LimitCopying(ctx, limit) == nil {
 		m.limit = limit
 	}
 }
@@ -166,12 +181,12 @@ func (m *monitor) read(ctx context.Context, ids ...shard.ID) ([]shard.Status, er
 	if err != nil {
 		return nil, err
 	}
-	copying := map[shard.ID]bool{}
+	copying := map[shard.ID]int64{}
 	for i := range all {
 		if c := m.s.owner(name{m.group.Name, all[i].ID}); c != nil {
 			m.s.onStatus(c, all[i], asked)
 			if m.s.isCopying(c, &all[i]) {
-				copying[c.shard] = true
+				copying[c.shard] = all[i].Bytes
 			}
 		}
 	}
