@@ -77,6 +77,10 @@ proto-check: ## check that api/**/*.pb.go is up to date
 fuzz: ## run each fuzz target for FUZZTIME (10s)
 	tools/fuzz.sh $(FUZZTIME)
 
+.PHONY: govulncheck
+govulncheck: ## search the dependencies for known vulnerabilities (needs access to Go's database of them)
+	tools/govulncheck.sh
+
 .PHONY: bench
 bench: ## compare with etcd (10 minutes; see bench/README.md)
 	cd bench && go run ./cmd/bench
@@ -99,6 +103,11 @@ bench-failover: ## time without writes after a fault of the leader's node, compa
 bench-postgres: ## time without writes after a fault of PostgreSQL's primary, compared with Patroni (root; 12 minutes; POSTGRES_FLAGS=-quick: 2)
 	@if [ "$$(id -u)" != 0 ]; then echo "SKIPPED bench-postgres: requires root to create network namespaces"; exit 0; fi; \
 	cd bench/postgres && go run . $(POSTGRES_FLAGS)
+
+.PHONY: bench-tls
+bench-tls: build ## cost of TLS and roles for puts and gets, compared with etcd (4 minutes)
+	cd bench/etcd && CGO_ENABLED=0 go build -trimpath -o ../../bin/etcd go.etcd.io/etcd/server/v3
+	cd bench && go run ./cmd/tls -cairn ../bin/cairn -etcd ../bin/etcd
 
 .PHONY: bench-idle
 bench-idle: ## cost of idle ranges: CPU, frames, memory, restart, failover (10 minutes)

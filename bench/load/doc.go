@@ -5,6 +5,7 @@
 package load
 
 import (
+	"crypto/tls"
 	"errors"
 	"fmt"
 
@@ -34,6 +35,7 @@ type Config struct {
 	ValueBytes int      // size of a value; values are random, so that compression has no effect
 	// Keyspace is sent in the metadata of each call, unless it is empty. etcd ignores it.
 	Keyspace string
+	TLS      *tls.Config // nil: plain connections
 }
 
 // KeyspaceHeader is the metadata key for the keyspace in calls to Cairn.

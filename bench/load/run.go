@@ -52,7 +52,7 @@ func Run(ctx context.Context, c Config, emit func(closedloop.Event) error) error
 func (r *run) dial(ctx context.Context) error {
 	for i := range r.Conns {
 		endpoint := r.Endpoints[i%len(r.Endpoints)]
-		conn, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, DialTimeout: dialTimeout, Context: ctx})
+		conn, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, TLS: r.TLS, DialTimeout: dialTimeout, Context: ctx})
 		if err != nil {
 			return fmt.Errorf("%s: %w", endpoint, err)
 		}

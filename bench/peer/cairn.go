@@ -23,8 +23,11 @@ func (c Cairn) Binary() string { return c.Path }
 // Args implements System.
 func (c Cairn) Args(l Layout, i int) []string {
 	args := []string{
-		"start", "--insecure", "--store", l.Store[i], "--listen", l.Client[i], "--advertise", l.Client[i],
+		"start", "--store", l.Store[i], "--listen", l.Client[i], "--advertise", l.Client[i],
 		"--join", strings.Join(l.Client[:], ","), "--bootstrap-expect", fmt.Sprint(Nodes),
+	}
+	if !strings.HasPrefix(l.Client[i], "127.") {
+		args = append(args, "--insecure") // like etcd
 	}
 	if c.Profile {
 		args = append(args, "--pprof", l.Peer[i]) // it has no other use for this address
@@ -34,7 +37,7 @@ func (c Cairn) Args(l Layout, i int) []string {
 
 // JoinArgs implements Joiner.
 func (c Cairn) JoinArgs(l Layout, address, store string) []string {
-	args := []string{"start", "--insecure", "--store", store, "--listen", address, "--advertise", address, "--join", strings.Join(l.Client[:], ",")}
+	args := []string{"start", "--store", store, "--listen", address, "--advertise", address, "--join", strings.Join(l.Client[:], ",")}
 	return append(args, c.Extra...)
 }
 
@@ -45,12 +48,17 @@ func (c Cairn) ProfileURL(l Layout, i int) string {
 
 // Ready implements System. A new cluster has a single replica at first, and would sync less often than etcd until it has three voters.
 func (c Cairn) Ready(ctx context.Context, l Layout) error {
-	if err := readAll(ctx, l); err != nil {
+	if err := readAll(ctx, l, nil); err != nil {
 		return err
 	}
+	return c.replicated(ctx, l.Client[0])
+}
+
+// replicated asks the node at host whether every range has all its voters.
+func (c Cairn) replicated(ctx context.Context, host string) error {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
-	out, err := exec.CommandContext(ctx, c.Path, "status", "--ranges", "-o", "json", "--host", l.Client[0]).Output()
+	out, err := exec.CommandContext(ctx, c.Path, "status", "--ranges", "-o", "json", "--host", host).Output()
 	if err != nil {
 		var exit *exec.ExitError
 		if errors.As(err, &exit) {

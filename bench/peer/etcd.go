@@ -2,6 +2,7 @@ package peer
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"time"
@@ -49,7 +50,7 @@ func (e Etcd) ProfileURL(l Layout, i int) string {
 }
 
 // Ready implements System.
-func (e Etcd) Ready(ctx context.Context, l Layout) error { return readAll(ctx, l) }
+func (e Etcd) Ready(ctx context.Context, l Layout) error { return readAll(ctx, l, nil) }
 
 // Syncs implements System. A commit of etcd's backend (bbolt) has two syncs: one for the pages, one for the meta page.
 func (e Etcd) Syncs(ctx context.Context, l Layout, i int) (float64, bool, error) {
@@ -95,19 +96,19 @@ func isLeader(ctx context.Context, endpoint string) (bool, error) {
 const readTimeout = 2 * time.Second
 
 // readAll checks that every endpoint serves a linearizable read.
-func readAll(ctx context.Context, l Layout) error {
+func readAll(ctx context.Context, l Layout, secure *tls.Config) error {
 	for _, endpoint := range l.Client {
-		if err := readOnce(ctx, endpoint); err != nil {
+		if err := readOnce(ctx, endpoint, secure); err != nil {
 			return fmt.Errorf("%s: %w", endpoint, err)
 		}
 	}
 	return nil
 }
 
-func readOnce(ctx context.Context, endpoint string) (err error) {
+func readOnce(ctx context.Context, endpoint string, secure *tls.Config) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
-	conn, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, Context: ctx, Logger: zap.NewNop()})
+	conn, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, TLS: secure, Context: ctx, Logger: zap.NewNop()})
 	if err != nil {
 		return err
 	}
