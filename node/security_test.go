@@ -24,6 +24,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/freeport"
@@ -76,7 +77,7 @@ func (c *testCluster) admin(i int) *grpc.ClientConn {
 // user issues a certificate to a user who may read and write.
 func (c *testCluster) user(admin *grpc.ClientConn, name string, ttl time.Duration) (credentials.TransportCredentials, *trustpb.CertificateRecord) {
 	c.t.Helper()
-	//GRANT
+	retry(c, accesspb.NewUsersClient(admin).GrantRole, &accesspb.GrantRoleRequest{User: name, Role: "readwrite"})
 	key, err := pki.NewKey()
 	check(c.t, err)
 	public, err := x509.MarshalPKIXPublicKey(key.Public())

@@ -49,7 +49,8 @@ type proc struct {
 	addr  string
 	store string
 	args  []string
-	exe   string // the binary that start runs
+	env   []string // added to the environment
+	exe   string   // the binary that start runs
 
 	mu   sync.Mutex
 	cmd  *exec.Cmd
@@ -99,6 +100,7 @@ func (p *proc) start() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.cmd = exec.Command(p.exe, p.args...)
+	p.cmd.Env = append(os.Environ(), p.env...)
 	p.cmd.Stdout, p.cmd.Stderr = p.log, p.log
 	p.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := p.cmd.Start(); err != nil {

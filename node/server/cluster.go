@@ -10,7 +10,6 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/caller"
 )
 
 // clusterService implements Cairn's own Cluster service.
@@ -34,7 +33,7 @@ func (s *clusterService) Consent(ctx context.Context, req *clusterpb.ConsentRequ
 }
 
 func (s *clusterService) Join(ctx context.Context, req *clusterpb.JoinRequest) (*clusterpb.JoinResponse, error) {
-	return s.cfg.node().Members.Join(caller.NewContext(ctx, callerOf(ctx)), req)
+	return s.cfg.node().Members.Join(ctx, req)
 }
 
 func (s *clusterService) Announce(ctx context.Context, req *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error) {
