@@ -27,6 +27,7 @@ import (
 	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/membership"
@@ -210,7 +211,7 @@ func TestCertificatesChangeUnderLoad(t *testing.T) {
 // add starts a node that joins through node 0, and returns its index.
 func (c *testCluster) add(change func(*Config)) int {
 	c.t.Helper()
-	cfg := Config{StoreDir: c.t.TempDir(), Listen: freeport.Address(c.t), Join: []string{c.cfgs[0].Listen}, Version: "0.1.0"}
+	cfg := Config{StoreDir: c.t.TempDir(), Listen: freeport.Address(c.t), Join: []string{c.cfgs[0].Listen}, Version: base.Release}
 	change(&cfg)
 	c.cfgs, c.nodes = append(c.cfgs, cfg), append(c.nodes, nil)
 	c.start(len(c.nodes) - 1)
@@ -334,7 +335,7 @@ func TestSecureByDefaultOutsideLoopback(t *testing.T) {
 	t.Parallel()
 	const elsewhere = "192.0.2.1:7400" // only advertised: with no other node, nothing connects to it
 	start := func(cfg Config) (clusterpb.Security, error) {
-		cfg.Listen, cfg.Version = freeport.Address(t), "0.1.0"
+		cfg.Listen, cfg.Version = freeport.Address(t), base.Release
 		n, err := New(cfg)
 		check(t, err)
 		if err := n.Start(t.Context()); err != nil {
