@@ -114,6 +114,7 @@ func (d *demoDatabase) run(ctx context.Context, p *demoProcess) error {
 	defer log.Close()
 	c := exec.CommandContext(ctx, d.program, "serve", "--name", p.Name, "--dir", p.Dir, "--group", demoGroup,
 		"--listen", p.Endpoint, "--cairn", p.Address, "--join", strings.Join(d.addresses, ","))
+	c.Env = append(os.Environ(), tokenEnv+"=") // a token would make the demo secure
 	c.Stdout, c.Stderr = log, log
 	c.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL} // Ctrl-C reaches only this process, which then kills the others
 	if err := c.Start(); err != nil {

@@ -1,4 +1,4 @@
-// Package caller says who is at the other end of a connection. The code that accepts connections verifies that and puts it into the
+// Package caller identifies the caller at the other end of a connection. The code that accepts connections verifies that and puts it into the
 // context of each request; package node/auth decides what the caller may do.
 package caller
 

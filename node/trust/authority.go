@@ -130,6 +130,9 @@ func (a *Authority) addAuthority(r *trustpb.TrustRecord, previous *pki.Authority
 
 // InitAuthority implements trustpb.TrustServer.
 func (a *Authority) InitAuthority(ctx context.Context, _ *trustpb.InitAuthorityRequest) (*trustpb.InitAuthorityResponse, error) {
+	if err := systable.RequireVersion(ctx, a.cluster, base.VersionSecurity); err != nil {
+		return nil, err
+	}
 	steps := []func(*trustpb.TrustRecord, *systable.Txn) error{
 		func(r *trustpb.TrustRecord, _ *systable.Txn) error {
 			if signing(r) != nil {

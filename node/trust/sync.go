@@ -10,8 +10,6 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
@@ -261,7 +259,7 @@ func (a *Authority) syncEvery(ctx context.Context) ([]*trustpb.NodeCertificate, 
 	for _, r := range results {
 		if r.Error != "" {
 			return nil, &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("%s is not ready for TLS: %s", base.NodeID(r.NodeId), r.Error),
-				Instead: "upgrade, start or remove it, then repeat the command"}
+				Instead: "start or remove it, then repeat the command"}
 		}
 	}
 	return results, err
@@ -269,11 +267,8 @@ func (a *Authority) syncEvery(ctx context.Context) ([]*trustpb.NodeCertificate, 
 
 // describe returns the reason why a call to a node has failed.
 func describe(err error) string {
-	switch silent := (*base.NotLeader)(nil); {
-	case errors.As(err, &silent):
+	if silent := (*base.NotLeader)(nil); errors.As(err, &silent) {
 		return "no response"
-	case status.Code(err) == codes.Unimplemented:
-		return "its version has no TLS"
 	}
 	return err.Error()
 }
