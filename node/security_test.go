@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"errors"
 	"fmt"
 	"io/fs"
 	"os"
@@ -17,12 +16,15 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -104,39 +106,39 @@ func (c *testCluster) awaitPut(conn *grpc.ClientConn) {
 	c.eventually("a put", func() error { _, err := put(c.t.Context(), conn); return err })
 }
 
-// awaitRefusal waits until a put fails because the connection does.
+// awaitRefusal waits until the node refuses the connection.
 func (c *testCluster) awaitRefusal(conn *grpc.ClientConn) {
 	c.t.Helper()
 	c.eventually("a refused connection", func() error {
-		if _, err := put(c.t.Context(), conn); err == nil || !strings.Contains(err.Error(), "connection error") {
+		if _, err := put(c.t.Context(), conn); conn.GetState() != connectivity.TransientFailure {
 			return fmt.Errorf("put returned %v", err)
 		}
 		return nil
 	})
 }
 
-// load writes through every node until stop is called. Any failure fails the test, except those of an election, which a slow machine can cause at any time.
-// seen holds the certificate that each node has shown last.
+// load writes through every node until stop is called. A broken connection or a refusal fails the test. A node's answer that it is unavailable is only
+// counted, because a slow machine can cause an election at any time. seen holds the certificate that each node has shown last.
 func (c *testCluster) load(creds credentials.TransportCredentials) (seen []atomic.Pointer[x509.Certificate], stop func()) {
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var wg sync.WaitGroup
-	var done, elections atomic.Int64
+	var done, unavailable atomic.Int64
 	seen = make([]atomic.Pointer[x509.Certificate], len(c.nodes))
 	for i := range c.nodes {
 		conn := c.dial(i, creds)
 		c.awaitPut(conn)
 		wg.Go(func() {
 			for {
-				certificate, err := put(ctx, conn, grpc.WaitForReady(true)) // as etcd's client does
+				var answer metadata.MD
+				certificate, err := put(ctx, conn, grpc.Trailer(&answer), grpc.WaitForReady(true)) // as etcd's client does
 				switch {
 				case ctx.Err() != nil:
 					return
 				case err == nil:
 					done.Add(1)
 					seen[i].Store(certificate)
-				case strings.Contains(err.Error(), "etcdserver: request timed out"), errors.Is(err, rpctypes.ErrGRPCNoLeader),
-					errors.Is(err, rpctypes.ErrGRPCLeaderChanged), c.nodes[i].member.Load().members.MayServe() != nil:
-					elections.Add(1)
+				case len(answer) > 0 && slices.Contains([]codes.Code{codes.Unavailable, codes.DeadlineExceeded, codes.ResourceExhausted}, status.Code(err)):
+					unavailable.Add(1)
 				default:
 					c.t.Errorf("put through node %d: %v", i, err)
 					return
@@ -147,7 +149,7 @@ func (c *testCluster) load(creds credentials.TransportCredentials) (seen []atomi
 	stop = sync.OnceFunc(func() {
 		cancel()
 		wg.Wait()
-		c.t.Logf("%d puts succeeded, and %d failed in elections", done.Load(), elections.Load())
+		c.t.Logf("%d puts succeeded, and %d found a node unavailable", done.Load(), unavailable.Load())
 	})
 	c.t.Cleanup(stop)
 	return seen, stop
@@ -188,8 +190,14 @@ func TestCertificatesChangeUnderLoad(t *testing.T) {
 	retry(c, ca.RotateAuthority, &trustpb.RotateAuthorityRequest{})
 	awaitCertificates("certificates of the new CA", func(got *x509.Certificate) bool { return !strings.HasSuffix(got.Issuer.CommonName, "CA 1") })
 	c.awaitPut(revoked)
-	_, _ = ca.RevokeCertificates(t.Context(), &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_Serial{Serial: record.Serial}})
-	c.awaitRefusal(revoked) // shows whether the call has worked; it cannot be repeated
+	c.eventually("a revocation", func() error {
+		_, err := ca.RevokeCertificates(t.Context(), &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_Serial{Serial: record.Serial}})
+		if status.Code(err) == codes.NotFound { // an earlier attempt has worked
+			return nil
+		}
+		return err
+	})
+	c.awaitRefusal(revoked)
 	stop()
 
 	// A node that misses an emergency rotation, and whose certificate expires meanwhile, returns.
@@ -279,7 +287,9 @@ func TestJoinByToken(t *testing.T) {
 	retry(c, clusterpb.NewClusterClient(stolen).Identity, &clusterpb.IdentityRequest{})
 	c.stop(2)
 	open := retry(c, ca.CreateToken, &trustpb.CreateTokenRequest{Uses: 5})
-	c.awaitReady(c.add(func(cfg *Config) { cfg.Security.Token, cfg.Listen, cfg.ReplaceLost = open.Token, c.cfgs[2].Listen, true }))
+	c.awaitReady(c.add(func(cfg *Config) {
+		cfg.Security.Token, cfg.Listen, cfg.ReplaceLost = open.Token, c.cfgs[2].Listen, true
+	}))
 	c.awaitRefusal(stolen)
 	c.wantWaiting(c.add(withToken(open.Token)), "the join token is wrong")
 	c.cfgs[2].Listen = freeport.Address(t)

@@ -116,7 +116,7 @@ func (c *Credentials) check(id identity) error {
 		}
 	case caller.Joiner:
 		// A caller that has just joined must receive its response, even if it has replaced a node and so ended the token.
-		if c.owner([]byte(id.Key)) == nil && !slices.ContainsFunc(c.tokens(), func(t pki.Token) bool { return t.ID == id.Name }) {
+		if c.owner([]byte(id.Key)) == nil && !slices.ContainsFunc(c.tokens(false), func(t pki.Token) bool { return t.ID == id.Name }) {
 			return fmt.Errorf("join token %s has ended", id.Name)
 		}
 	case caller.User:

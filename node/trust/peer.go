@@ -67,12 +67,16 @@ func (c *Credentials) owner(key []byte) *metapb.NodeRecord {
 	return nil
 }
 
-// tokens returns the valid tokens: the cluster's, or this node's own until it is a member.
-func (c *Credentials) tokens() (valid []pki.Token) {
+// tokens returns the valid tokens: the cluster's, or this node's own until it is a member. ended adds those that a removal has ended. They admit no
+// node, but one that has joined with --replace-lost and missed the response still needs its token to verify the cluster.
+func (c *Credentials) tokens(ended bool) (valid []pki.Token) {
 	if c.self() == 0 {
 		return []pki.Token{c.token}
 	}
-	removed := removedNodes(c.cfg.Registry.Nodes())
+	var removed uint32
+	if !ended {
+		removed = removedNodes(c.cfg.Registry.Nodes())
+	}
 	for _, t := range c.view.Load().tokens {
 		if isOpen(t, removed, c.cfg.Now()) {
 			valid = append(valid, pki.Token{ID: t.Id, Secret: t.Secret})
@@ -92,12 +96,12 @@ func (c *Credentials) answer(conn *tls.Conn) (identity, error) {
 	if err := readMessage(conn, greeting); err != nil {
 		return identity{}, err
 	}
-	for _, t := range c.tokens() {
+	id, err := c.identify(state.PeerCertificates)
+	for _, t := range c.tokens(err == nil && c.check(id) == nil) {
 		if t.Verify(pki.Dialer, session, greeting.Proofs[t.ID]) {
 			verdict.TokenId, verdict.Proof = t.ID, t.Prove(pki.Acceptor, session)
 		}
 	}
-	id, err := c.identify(state.PeerCertificates)
 	switch {
 	case err == nil:
 		if r := c.cfg.Registry.Record(id.Node); liveness.IsFinal(r.GetState()) {
@@ -220,7 +224,7 @@ func (d dialer) ClientHandshake(ctx context.Context, authority string, raw net.C
 	}
 	var tokens []pki.Token
 	if d.joiners || d.c.self() == 0 {
-		tokens = d.c.tokens()
+		tokens = d.c.tokens(true)
 	}
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()

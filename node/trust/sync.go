@@ -208,11 +208,10 @@ func (a *Authority) maintain(ctx context.Context) error {
 	return err
 }
 
-// endedRecords returns the keys of the tokens that have ended, and optionally those of such certificates.
+// endedRecords returns the keys of the tokens that have expired, and optionally those of the certificates that are no longer valid.
 func (a *Authority) endedRecords(ctx context.Context, r *trustpb.TrustRecord, certificates bool) (keys [][]byte, err error) {
-	removed := removedNodes(a.creds.cfg.Registry.Nodes())
 	for _, t := range a.creds.view.Load().tokens {
-		if !isOpen(t, removed, a.now()) {
+		if !isOpen(t, 0, a.now()) {
 			keys = append(keys, systable.TokenKey(t.Id))
 		}
 	}

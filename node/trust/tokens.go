@@ -115,6 +115,11 @@ func (a *Authority) CreateToken(ctx context.Context, req *trustpb.CreateTokenReq
 			return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("%d tokens are open", len(open)), Instead: "revoke some with cairn token revoke"}
 		}
 		record.RemovedNodes = removed
+		for _, t := range a.creds.view.Load().tokens { // so that ended ones do not accumulate
+			if t.RemovedNodes < removed {
+				txn.Delete(systable.TokenKey(t.Id))
+			}
+		}
 		txn.PutMessage(systable.TokenKey(token.ID), record)
 		return err
 	})

@@ -234,6 +234,10 @@ func TestNodes(t *testing.T) {
 	want("a member never takes a token holder for a node", n1, joiner, "not a known node")
 	n1.known = append(n1.known, &metapb.NodeRecord{NodeId: 9, State: metapb.NodeState_NODE_STATE_LEFT})
 	want("token from before a removal", joiner, n1, "the join token is wrong")
+	admitted := joiner.record(0)
+	admitted.NodeId = 10
+	n1.known = append(n1.known, admitted)
+	want("node that has replaced another, but lost the response", joiner, n1, "node 10")
 }
 
 // A fake cluster receives a valid proof. It can neither return that to the joiner, nor relay it to the real cluster.
