@@ -81,6 +81,11 @@ func (c *testCluster) admin(i int) *grpc.ClientConn {
 func (c *testCluster) user(admin *grpc.ClientConn, name string, ttl time.Duration) (credentials.TransportCredentials, *trustpb.CertificateRecord) {
 	c.t.Helper()
 	retry(c, accesspb.NewUsersClient(admin).GrantRole, &accesspb.GrantRoleRequest{User: name, Role: "readwrite"})
+	return c.certificate(admin, name, ttl)
+}
+
+func (c *testCluster) certificate(admin *grpc.ClientConn, name string, ttl time.Duration) (credentials.TransportCredentials, *trustpb.CertificateRecord) {
+	c.t.Helper()
 	key, err := pki.NewKey()
 	check(c.t, err)
 	public, err := x509.MarshalPKIXPublicKey(key.Public())
@@ -184,7 +189,7 @@ func TestCertificatesChangeUnderLoad(t *testing.T) {
 	awaitCertificates("renewed certificates", func(got *x509.Certificate) bool { return got.NotAfter.After(firstExpired) })
 	c.awaitRefusal(expiring)
 
-	other, record := c.user(admin, "app", 0)
+	other, record := c.certificate(admin, "app", 0)
 	revoked := c.dial(2, other)
 	c.awaitPut(revoked)
 	retry(c, ca.RotateAuthority, &trustpb.RotateAuthorityRequest{})
@@ -209,7 +214,7 @@ func TestCertificatesChangeUnderLoad(t *testing.T) {
 	})
 	c.stop(2)
 	retry(c, ca.RotateAuthority, &trustpb.RotateAuthorityRequest{Now: true})
-	fresh, _ := c.user(admin, "app", 0)
+	fresh, _ := c.certificate(admin, "app", 0)
 	c.awaitRefusal(c.dial(0, app))
 	c.start(2)
 	c.awaitReady(2)
