@@ -96,7 +96,8 @@ func New(cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	n := &Node{cfg: cfg, guard: auth.NewGuard(cfg.Logger), faults: newFaults(&cfg), serving: make(chan struct{}), ready: make(chan struct{}), fatal: make(chan error, 1)}
+	n := &Node{cfg: cfg, faults: newFaults(&cfg), serving: make(chan struct{}), ready: make(chan struct{}), fatal: make(chan error, 1)}
+	n.guard = auth.NewGuard(cfg.Logger, n.faults.unixMicros)
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	return n, nil
 }

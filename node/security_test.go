@@ -24,7 +24,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
@@ -78,7 +77,14 @@ func (c *testCluster) admin(i int) *grpc.ClientConn {
 // user issues a certificate to a user who may read and write.
 func (c *testCluster) user(admin *grpc.ClientConn, name string, ttl time.Duration) (credentials.TransportCredentials, *trustpb.CertificateRecord) {
 	c.t.Helper()
-	retry(c, accesspb.NewUsersClient(admin).GrantRole, &accesspb.GrantRoleRequest{User: name, Role: "readwrite"})
+	c.grant(admin, name, "readwrite", "")
+	cfg, record := c.certificate(admin, name, ttl)
+	return credentials.NewTLS(cfg), record
+}
+
+// certificate issues a certificate. A ttl of 0 is the default.
+func (c *testCluster) certificate(admin *grpc.ClientConn, name string, ttl time.Duration) (*tls.Config, *trustpb.CertificateRecord) {
+	c.t.Helper()
 	key, err := pki.NewKey()
 	check(c.t, err)
 	public, err := x509.MarshalPKIXPublicKey(key.Public())
@@ -86,7 +92,7 @@ func (c *testCluster) user(admin *grpc.ClientConn, name string, ttl time.Duratio
 	resp := retry(c, trustpb.NewTrustClient(admin).IssueCertificate, &trustpb.IssueCertificateRequest{User: name, PublicKey: public, TtlMicros: ttl.Microseconds()})
 	cfg := &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{{Certificate: resp.Chain, PrivateKey: key}}}
 	cfg.RootCAs.AppendCertsFromPEM(pki.EncodeCertificates(resp.Authorities...))
-	return credentials.NewTLS(cfg), resp.Record
+	return cfg, resp.Record
 }
 
 // put writes a key, and returns the certificate of the node if the connection has TLS.
@@ -279,7 +285,9 @@ func TestJoinByToken(t *testing.T) {
 	retry(c, clusterpb.NewClusterClient(stolen).Identity, &clusterpb.IdentityRequest{})
 	c.stop(2)
 	open := retry(c, ca.CreateToken, &trustpb.CreateTokenRequest{Uses: 5})
-	c.awaitReady(c.add(func(cfg *Config) { cfg.Security.Token, cfg.Listen, cfg.ReplaceLost = open.Token, c.cfgs[2].Listen, true }))
+	c.awaitReady(c.add(func(cfg *Config) {
+		cfg.Security.Token, cfg.Listen, cfg.ReplaceLost = open.Token, c.cfgs[2].Listen, true
+	}))
 	c.awaitRefusal(stolen)
 	c.wantWaiting(c.add(withToken(open.Token)), "the join token is wrong")
 	c.cfgs[2].Listen = freeport.Address(t)

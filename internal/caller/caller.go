@@ -22,8 +22,6 @@ const (
 	User
 	// LocalAdmin came through the store's admin socket, or runs in the node's process.
 	LocalAdmin
-	// Agent came through the store's agent socket.
-	Agent
 	// Joiner has proved that it holds a join token.
 	Joiner
 	// Node has shown the certificate of a member of the cluster.
@@ -67,8 +65,6 @@ func (c Caller) String() string {
 		return "user " + c.Name
 	case LocalAdmin:
 		return "local admin"
-	case Agent:
-		return "agent"
 	case Joiner:
 		return "token " + c.Name
 	case Node:

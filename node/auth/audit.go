@@ -106,7 +106,7 @@ func (a *audit) refused(p *Pass, err error) {
 
 // spend takes one record from an allowance, and reports whether there was one.
 func spend(a *allowance) bool {
-	now := monotonic()
+	now := time.Now()
 	if a.wait(now, auditBurst*auditInterval) > 0 {
 		return false
 	}

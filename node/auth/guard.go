@@ -20,10 +20,12 @@ import (
 
 // Guard admits the calls of one node. It knows no users until a Store gives it the rules. It is safe for concurrent use.
 type Guard struct {
-	rules  atomic.Pointer[rules]
-	logins *logins
-	meters sync.Map // of *meter, by meterKey
-	audit  *audit
+	now       func() time.Time
+	rules     atomic.Pointer[rules]
+	logins    *logins
+	meters    sync.Map // of *meter, by meterKey
+	strangers strangers
+	audit     *audit
 
 	mu      sync.Mutex
 	lasting map[*Pass]struct{}
@@ -80,9 +82,9 @@ var ErrReduced = status.Error(codes.Unavailable, "etcdserver: the caller's permi
 
 var errNoCertificate = status.Error(codes.Unauthenticated, "this call needs a client certificate: an admin issues one with cairn user add")
 
-// NewGuard returns a guard that writes the audit trail to log.
-func NewGuard(log *slog.Logger) *Guard {
-	g := &Guard{logins: newLogins(), audit: newAudit(log), lasting: make(map[*Pass]struct{})}
+// NewGuard returns a guard that writes the audit trail to log. unixMicros is the wall clock, by which tokens expire.
+func NewGuard(log *slog.Logger, unixMicros func() int64) *Guard {
+	g := &Guard{now: func() time.Time { return time.UnixMicro(unixMicros()) }, logins: newLogins(), audit: newAudit(log), lasting: make(map[*Pass]struct{})}
 	g.rules.Store(newRules(nil))
 	return g
 }
@@ -146,7 +148,7 @@ func (p *Pass) admit(ctx context.Context) (err error) {
 	var badToken error
 	if p.Method.Etcd {
 		if p.Token != "" {
-			p.login, badToken = p.held.verifyToken(p.Token, time.Now())
+			p.login, badToken = p.held.verifyToken(p.Token, p.guard.now())
 		}
 		if badToken != nil && p.Caller.Kind != caller.Insecure {
 			return p.refuse(badToken)
@@ -202,12 +204,7 @@ func (p *Pass) refuse(err error) error {
 
 // Last marks a call that has no time limit, such as a stream. Changes of the rules no longer wait for it. Instead they cancel the returned context with
 // ErrReduced if the caller has lost any permission. The expiry of a token does not end the call.
-func (p *Pass) Last(ctx context.Context) (context.Context, error) {
-	if p.needs == Public && p.Caller.Kind == caller.Anonymous {
-		if err := p.startMeter(ofTheUser, meterKey{}, limits{streams: anonymousStreams}); err != nil {
-			return nil, err
-		}
-	}
+func (p *Pass) Last(ctx context.Context) context.Context {
 	ctx, p.cancel = context.WithCancelCause(ctx)
 	g := p.guard
 	g.mu.Lock()
@@ -215,7 +212,7 @@ func (p *Pass) Last(ctx context.Context) (context.Context, error) {
 	g.lasting[p] = struct{}{}
 	p.decideAgain(g.rules.Load())
 	p.releaseRules()
-	return ctx, nil
+	return ctx
 }
 
 func (p *Pass) decideAgain(r *rules) {

@@ -38,8 +38,8 @@ const (
 	guessInterval = time.Second
 	// guessBuckets is the number of such allowances per address. Names share them, so that made-up names use no memory.
 	guessBuckets = 64
-	// rememberedHosts and rememberedPasswords limit what logins keep in memory: 8 MiB and 1 MiB.
-	rememberedHosts     = 1 << 14
+	// rememberedHosts and rememberedPasswords limit what logins keep in memory: 6 MiB and 1 MiB.
+	rememberedHosts     = 1 << 12
 	rememberedPasswords = 1 << 14
 )
 
@@ -48,8 +48,9 @@ const (
 	// DefaultStreams and DefaultWatches apply to each user on each node. A watch stream takes about 20 KiB, a watch about 200 bytes.
 	DefaultStreams = 50_000
 	DefaultWatches = 1_000_000
-	// anonymousStreams limits the streams of all anonymous callers together. They can only watch the node's health.
-	anonymousStreams = 1_000
+	// strangerCalls limits the open calls of a host without credentials: probes, and clients that log in together. Each may send a request of the
+	// maximum size.
+	strangerCalls = 128
 	// rateBurst is how much of a rate may be used at once.
 	rateBurst = time.Second
 	// leaseMemory is how long a user may renew a lease, or attach keys to it, before its keys are checked again: a lease may have thousands.

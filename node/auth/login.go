@@ -72,7 +72,7 @@ func (p *Pass) Login(ctx context.Context, ks base.KeyspaceID, keyspaceName, name
 		}
 		return "", p.refuse(err)
 	}
-	return newToken(u, time.Now()), nil
+	return newToken(u, p.guard.now()), nil
 }
 
 // NewPassword hashes a password. It returns nil for an empty one, with which no user can log in.
@@ -111,7 +111,7 @@ func (l *logins) verify(ctx context.Context, from netip.Addr, name, password str
 	close(a.done)
 	h.waiting--
 	if a.err == nil {
-		h.guesses[bucket] -= allowance(guessInterval)
+		h.guesses[bucket].take(time.Now(), -guessInterval)
 		if len(l.correct) >= rememberedPasswords {
 			clear(l.correct)
 		}
@@ -127,7 +127,7 @@ func (l *logins) verify(ctx context.Context, from netip.Addr, name, password str
 func (l *logins) enqueue(from netip.Addr, bucket uint64, id string) (*attempt, *host, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	h, now := l.host(from), monotonic()
+	h, now := l.host(from), time.Now()
 	if h.guesses[bucket].wait(now, (guessBurst-1)*guessInterval+1) > 0 {
 		return nil, nil, errTooManyLogins
 	}

@@ -30,20 +30,26 @@ type meterKey struct {
 // limits is accesspb.Limits with the defaults filled in. 0: unlimited.
 type limits struct{ requests, bytes, streams, watches uint64 }
 
-// allowance is a token bucket that can go into debt, since the size of a response is known only afterwards. It is the time, in nanoseconds
-// since the epoch of monotonic, at which all that was taken is paid for.
-type allowance time.Duration
-
-var epoch = time.Now()
-
-func monotonic() time.Duration { return time.Since(epoch) }
-
-// wait returns how long it takes until less than burst is unpaid. It is 0 if that is the case.
-func (a allowance) wait(now, burst time.Duration) time.Duration {
-	return max(0, time.Duration(a)-now-burst+1)
+// allowance is a token bucket that can go into debt, since the size of a response is known only afterwards. The zero value is full.
+type allowance struct {
+	paid time.Time // when all that was taken is paid for
 }
 
-func (a *allowance) take(now, cost time.Duration) { *a = allowance(max(time.Duration(*a), now) + cost) }
+// wait returns how long it takes until less than burst is unpaid. It is 0 if that is the case.
+func (a *allowance) wait(now time.Time, burst time.Duration) time.Duration {
+	if a.paid.Before(now) {
+		return 0
+	}
+	return max(0, a.paid.Sub(now)-burst+1)
+}
+
+// take takes cost, or returns it if it is negative.
+func (a *allowance) take(now time.Time, cost time.Duration) {
+	if a.paid.Before(now) {
+		a.paid = now
+	}
+	a.paid = a.paid.Add(cost)
+}
 
 // costOf returns the time in which a rate per second pays for n.
 func costOf(n int, rate uint64) time.Duration {
@@ -83,17 +89,18 @@ func (p *Pass) startMeters() error {
 		name = d.user.Name
 	}
 	if name != "" {
-		if err := p.startMeter(ofTheUser, meterKey{p.Keyspace, name}, p.limits(ofTheUser)); err != nil {
+		if err := p.startMeter(ofTheUser, name); err != nil {
 			return err
 		}
 	}
 	if d.rules.record(p.Keyspace).GetLimits() == nil {
 		return nil
 	}
-	return p.startMeter(ofTheKeyspace, meterKey{p.Keyspace, ""}, p.limits(ofTheKeyspace))
+	return p.startMeter(ofTheKeyspace, "")
 }
 
-func (p *Pass) startMeter(of int, key meterKey, l limits) error {
+func (p *Pass) startMeter(of int, name string) error {
+	key, l := meterKey{p.Keyspace, name}, p.limits(of)
 	found, ok := p.guard.meters.Load(key)
 	if !ok {
 		found, _ = p.guard.meters.LoadOrStore(key, &meter{})
@@ -179,10 +186,10 @@ func (p *Pass) overRate() (wait time.Duration) {
 		if l.requests == 0 && l.bytes == 0 {
 			continue
 		}
-		now := monotonic()
+		now := time.Now()
 		m.mu.Lock()
 		if m.rates != l {
-			m.rates, m.requests, m.bytes = l, 0, 0 // a debt at a lower rate must not outlast it
+			m.rates, m.requests, m.bytes = l, allowance{}, allowance{} // a debt at a lower rate must not outlast it
 		}
 		wait = max(wait, m.requests.wait(now, rateBurst), m.bytes.wait(now, rateBurst))
 		m.mu.Unlock()
@@ -203,7 +210,7 @@ func (p *Pass) charge(requests int, msg any) {
 		if l.bytes > 0 {
 			size = sizeOf(msg)
 		}
-		now := monotonic()
+		now := time.Now()
 		m.mu.Lock()
 		m.requests.take(now, costOf(requests, l.requests))
 		m.bytes.take(now, costOf(size, l.bytes))

@@ -96,6 +96,7 @@ func (s *Store) Start() {
 func (s *Store) Stop() {
 	s.cancel()
 	s.wg.Wait()
+	_, _, _ = s.first.Do("", func() (any, error) { return nil, nil }) // waits for a read of Await
 }
 
 // Await returns when the guard can decide on a call. After a start that takes a read of `sys`: the users may have changed meanwhile.

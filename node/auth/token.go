@@ -35,7 +35,7 @@ func (r *rules) verifyToken(token string, now time.Time) (*user, error) {
 		return nil, rpctypes.ErrGRPCInvalidAuthToken
 	}
 	raw, err := tokenEncoding.DecodeString(token)
-	if err != nil || len(raw) < tokenHeadBytes+sha256.Size {
+	if err != nil || len(raw) < tokenHeadBytes+sha256.Size || len(token) != tokenEncoding.EncodedLen(len(raw)) { // base64 skips newlines
 		return nil, rpctypes.ErrGRPCInvalidAuthToken
 	}
 	body, sum := raw[:len(raw)-sha256.Size], raw[len(raw)-sha256.Size:]

@@ -168,12 +168,8 @@ func (s *Server) handle(ctx context.Context, pass *auth.Pass, handler grpc.Unary
 		}
 	}
 	if waitsForClients(method) {
-		lasting, err := pass.Last(ctx)
-		if err != nil {
-			return nil, err
-		}
 		var release func()
-		ctx, release = s.guard(lasting, req)
+		ctx, release = s.guard(pass.Last(ctx), req)
 		defer release()
 	} else if _, limited := ctx.Deadline(); clientRequest(method) && !unbounded(method) && !(limited && manyRanges(method)) {
 		var cancel context.CancelFunc
@@ -217,9 +213,7 @@ func (s *Server) answerStream(srv any, ss grpc.ServerStream, info *grpc.StreamSe
 	if pass.Method.Needs == auth.Node {
 		return s.handleStream(srv, ss, info, handler) // nothing to check in its messages
 	}
-	if ctx, err = pass.Last(ctx); err != nil {
-		return failed(ss.Context(), info.FullMethod, err)
-	}
+	ctx = pass.Last(ctx)
 	err = s.handleStream(srv, &checkedStream{ServerStream: ss, ctx: ctx, pass: pass}, info, handler)
 	if err != nil && context.Cause(ctx) == auth.ErrReduced {
 		return auth.ErrReduced

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -35,6 +36,24 @@ func (s *Server) declareMethods() (map[string]*auth.Method, error) {
 		}
 	}
 	return methods, errors.Join(errs...)
+}
+
+// receive runs before gRPC reads the request of a call. The calls of the HTTP handler were counted as HTTP requests.
+func (s *Server) receive(ctx context.Context, info *tap.Info) (context.Context, error) {
+	who := callerOf(ctx)
+	if who.Kind != caller.Anonymous || isGateway(ctx) {
+		return ctx, nil
+	}
+	methods, _ := s.methods() // Serve has checked the error
+	method := methods[info.FullMethodName]
+	if method == nil {
+		return ctx, nil // gRPC refuses it without reading
+	}
+	done, err := s.cfg.Guard.Receive(&auth.Call{Method: method, Caller: who, Token: tokenOf(ctx)})
+	if done != nil {
+		context.AfterFunc(ctx, done)
+	}
+	return ctx, ToStatus(err)
 }
 
 // screen describes a call, and refuses it if its kind of caller can never be permitted.
@@ -85,6 +104,14 @@ func tokenOf(ctx context.Context) string {
 		}
 	}
 	return ""
+}
+
+// tokenOfHTTP returns the token of an HTTP request, which may open a WebSocket.
+func tokenOfHTTP(r *http.Request) string {
+	if _, token, ok := strings.Cut(r.Header.Get("Sec-WebSocket-Protocol"), bearer+","); ok {
+		return strings.TrimSpace(token)
+	}
+	return strings.TrimPrefix(r.Header.Get("Authorization"), bearer+" ")
 }
 
 // KeyspaceOf implements auth.Keyspaces. Calls about the whole cluster work even if the client's keyspace does not exist.
@@ -188,7 +215,7 @@ func forwardingCaller() []grpc.DialOption {
 
 // callerBehind returns the caller of a call's connection, or that of the HTTP request for which it is made.
 func callerBehind(ctx context.Context) (c caller.Caller) {
-	if p, ok := peer.FromContext(ctx); !ok || p.Addr.Network() != gatewayNetwork {
+	if !isGateway(ctx) {
 		return callerOf(ctx)
 	}
 	if raw := metadata.ValueFromIncomingContext(ctx, gatewayCallerHeader); len(raw) != 1 || json.Unmarshal([]byte(raw[0]), &c) != nil {
@@ -197,12 +224,24 @@ func callerBehind(ctx context.Context) (c caller.Caller) {
 	return c
 }
 
+func isGateway(ctx context.Context) bool {
+	p, ok := peer.FromContext(ctx)
+	return ok && p.Addr.Network() == gatewayNetwork
+}
+
 // authorizeHTTP lets next answer the requests that have a permission.
 func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.Handler) http.Handler {
 	method := &auth.Method{Name: route, Needs: needs}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		c := auth.Call{Method: method, Caller: caller.FromContext(r.Context())}
-		pass, err := s.cfg.Guard.Admit(r.Context(), c)
+		c := auth.Call{Method: method, Caller: caller.FromContext(r.Context()), Token: tokenOfHTTP(r)}
+		done, err := s.cfg.Guard.Receive(&c)
+		if done != nil {
+			defer done()
+		}
+		var pass *auth.Pass
+		if err == nil {
+			pass, err = s.cfg.Guard.Admit(r.Context(), c)
+		}
 		if err != nil {
 			st := status.Convert(ToStatus(err))
 			http.Error(w, st.Message(), runtime.HTTPStatusFromCode(st.Code()))

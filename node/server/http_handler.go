@@ -3,7 +3,9 @@ package server
 import (
 	"encoding/json"
 	"errors"
+	"iter"
 	"log/slog"
+	"maps"
 	"net/http"
 	"strings"
 	"sync/atomic"
@@ -57,7 +59,7 @@ func (c *HTTPConfig) Validate() error {
 // apply: admission, the choice of the keyspace, and time limits.
 type HTTPHandler struct {
 	http.Handler
-	routes                []string
+	routes                map[string]auth.Permissions
 	healthy, unhealthy    atomic.Uint64
 	leader, leaderChanges atomic.Uint64 // of the default keyspace's first range
 }
@@ -85,10 +87,10 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	if err != nil {
 		return nil, err
 	}
-	h := &HTTPHandler{}
+	h := &HTTPHandler{routes: make(map[string]auth.Permissions)}
 	mux := http.NewServeMux()
 	handle := func(route string, needs auth.Permissions, next http.Handler) {
-		h.routes = append(h.routes, route)
+		h.routes[route] = needs
 		mux.Handle(route, cfg.Authorize(route, needs, next))
 	}
 	handle("/v3/", auth.Public, overWebSocket(gateway)) // each request becomes a call, which needs its own permission
@@ -104,8 +106,8 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	return h, nil
 }
 
-// Routes returns the patterns of all paths that the handler serves.
-func (h *HTTPHandler) Routes() []string { return h.routes }
+// Routes returns the patterns that the handler serves, with their permissions.
+func (h *HTTPHandler) Routes() iter.Seq2[string, auth.Permissions] { return maps.All(h.routes) }
 
 // HealthChecks returns how often /health answered healthy and unhealthy.
 func (h *HTTPHandler) HealthChecks() (healthy, unhealthy uint64) {

@@ -61,7 +61,7 @@ func (c *Config) EnsureDefaults() {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	if c.Guard == nil {
-		c.Guard = auth.NewGuard(c.Logger)
+		c.Guard = auth.NewGuard(c.Logger, func() int64 { return time.Now().UnixMicro() })
 	}
 	c.MaxRequestBytes = cmp.Or(c.MaxRequestBytes, eval.MaxRequestBytes)
 	c.MaxTxnOps = cmp.Or(c.MaxTxnOps, eval.MaxTxnOps)
@@ -132,6 +132,7 @@ func NewServer(cfg Config) (*Server, error) {
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: clientKeepAliveMin}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: clientKeepAliveEvery, Timeout: clientKeepAliveWait, MaxConnectionAge: cfg.ConnectionAge}),
 		grpc.ForceServerCodecV2(newCodec(&s.traffic)),
+		grpc.InTapHandle(s.receive),
 		grpc.UnaryInterceptor(s.unary),
 		grpc.StreamInterceptor(s.stream),
 	)

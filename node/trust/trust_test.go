@@ -90,7 +90,9 @@ func (n *testNode) openToken(t pki.Token) {
 	})
 }
 
-func newCA(number uint32) *pki.Authority { return must(pki.NewAuthority(testCluster, number, time.Now())) }
+func newCA(number uint32) *pki.Authority {
+	return must(pki.NewAuthority(testCluster, number, time.Now()))
+}
 
 func issue(ca *pki.Authority, template *x509.Certificate, intermediates ...[]byte) tls.Certificate {
 	key := must(pki.NewKey())

@@ -1,0 +1,265 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/trust"
+)
+
+func newUser(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "user",
+		Short: "Manage users, their roles and their limits",
+		Long: `Manage users, their roles and their limits. A user has at most one role in the cluster:
+
+  viewer     sees the cluster's state, events, settings and metrics, but no values
+  operator   also drains and restarts nodes, moves ranges, and starts rollouts
+  admin      may do everything, and is root of every keyspace
+
+and any number of roles in each keyspace:
+
+  readwrite  reads and writes all keys
+  root       also compacts, and manages the keyspace's users
+
+For roles with some of the keys, and for passwords, use etcdctl role and etcdctl user. A change returns when all live nodes enforce it.`,
+	}
+	c.AddCommand(newUserAdd(e), newUserLs(e), newUserGrant(e), newUserRevoke(e), newUserLimit(e), newUserRm(e))
+	return c
+}
+
+// addRoleFlags adds the flags that select a role.
+func addRoleFlags(c *cobra.Command, e env) (role, keyspace *string) {
+	role = c.Flags().String("role", "", "viewer, operator, admin, or a `ROLE` of the keyspace, such as readwrite or root (required)")
+	_ = c.MarkFlagRequired("role") // the flag was just defined
+	completeValues(c, "role", "readwrite", "root", "viewer", "operator", "admin")
+	return role, addKeyspaceFlag(c, e, "the role belongs to the keyspace `NAME` (default: the cluster for its roles, otherwise default)")
+}
+
+func addKeyspaceFlag(c *cobra.Command, e env, usage string) *string {
+	keyspace := c.Flags().String("keyspace", "", usage)
+	completeFlag(c, "keyspace", completer(e, func(ctx context.Context, cl clusterpb.ClusterClient) ([]string, error) {
+		names, err := listKeyspaces(ctx, cl)
+		return append(names, base.KeyspaceDefault.String()), err
+	}))
+	return keyspace
+}
+
+func newUserAdd(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "add USER",
+		Short: "Create a user with a role and a certificate",
+		Long: `Create a user with a role, and write a key and a certificate for it to a directory, as cairn cert create does. If the user exists, it gets the
+role and another certificate. For a user whose certificate comes from your own CA, use cairn user grant.`,
+		Example: `  cairn user add app --role readwrite --out app
+  . app/env && etcdctl put greeting hello
+  cairn user add prometheus --role viewer --out prometheus`,
+		Args: cobra.ExactArgs(1),
+	}
+	role, keyspace := addRoleFlags(c, e)
+	dir := c.Flags().String("out", "", "write the files to `DIR` (required)")
+	_ = c.MarkFlagRequired("out") // the flag was just defined
+	ttl := c.Flags().Duration("ttl", trust.UserLifetime, "the certificate expires after `DURATION`")
+	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+		if err := pki.CheckUser(args[0]); err != nil {
+			return &usageError{[]error{err}}
+		}
+		if _, err := accesspb.NewUsersClient(conn).GrantRole(ctx, &accesspb.GrantRoleRequest{User: args[0], Role: *role, Keyspace: *keyspace}); err != nil {
+			return err
+		}
+		record, err := issueCertificate(ctx, conn, args[0], *dir, *ttl)
+		if err != nil {
+			return err
+		}
+		until := expiry(record.ExpiresUnixMicros)
+		return out.value(map[string]any{"user": args[0], "role": *role, "serial": record.Serial, "expires": until},
+			"user %s has the role %s, and a certificate until %s\nTo use it: . %s\n", args[0], *role, until, strings.TrimSuffix(*dir, "/")+"/env")
+	})
+	return c
+}
+
+func newUserGrant(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "grant USER",
+		Short: "Give a role to a user",
+		Long:  `Give a role to a user, which is created if it does not exist. A role of the cluster replaces the user's previous one.`,
+		Example: `  cairn user grant app --role readwrite --keyspace shards
+  cairn user grant alice --role operator`,
+		Args: cobra.ExactArgs(1), ValidArgsFunction: completeUsers(e),
+	}
+	role, keyspace := addRoleFlags(c, e)
+	runWithUsers(c, e, func(ctx context.Context, cl accesspb.UsersClient, user string) error {
+		_, err := cl.GrantRole(ctx, &accesspb.GrantRoleRequest{User: user, Role: *role, Keyspace: *keyspace})
+		return err
+	})
+	return c
+}
+
+func newUserRevoke(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:     "revoke USER",
+		Short:   "Take a role from a user",
+		Long:    `Take a role from a user. Its open watches and other streams are checked again.`,
+		Example: `  cairn user revoke app --role readwrite --keyspace shards`,
+		Args:    cobra.ExactArgs(1), ValidArgsFunction: completeUsers(e),
+	}
+	role, keyspace := addRoleFlags(c, e)
+	runWithUsers(c, e, func(ctx context.Context, cl accesspb.UsersClient, user string) error {
+		_, err := cl.RevokeRole(ctx, &accesspb.RevokeRoleRequest{User: user, Role: *role, Keyspace: *keyspace})
+		return err
+	})
+	return c
+}
+
+func newUserLimit(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "limit [USER]",
+		Short: "Limit what a user, or all users together, take from a keyspace",
+		Long: fmt.Sprintf(`Limit what a user takes from a keyspace, on each node. Without USER, limit all its users together. Admins have no limits.
+
+A request over a limit fails with "too many requests"; a stream over a rate is slowed down. Limits that are not given stay as they are, and 0 restores the
+default: %d streams and %d watches for a user, and otherwise none.`, auth.DefaultStreams, auth.DefaultWatches),
+		Example: `  cairn user limit app --requests 1000 --bytes 10000000
+  cairn user limit --keyspace shards --watches 100000`,
+		Args: cobra.MaximumNArgs(1), ValidArgsFunction: completeUsers(e),
+	}
+	keyspace := addKeyspaceFlag(c, e, "limit the keyspace `NAME` (default: default)")
+	c.Flags().Uint64("requests", 0, "at most `N` requests per second")
+	c.Flags().Uint64("bytes", 0, "at most `N` bytes of requests and responses per second")
+	c.Flags().Uint64("streams", 0, "at most `N` open streams and unanswered requests")
+	c.Flags().Uint64("watches", 0, "at most `N` watches")
+	c.MarkFlagsOneRequired("requests", "bytes", "streams", "watches")
+	given := func(flag string) *uint64 {
+		if n, err := c.Flags().GetUint64(flag); err == nil && c.Flags().Changed(flag) {
+			return &n
+		}
+		return nil
+	}
+	runWithUsers(c, e, func(ctx context.Context, cl accesspb.UsersClient, user string) error {
+		limits := &accesspb.Limits{RequestsPerSecond: given("requests"), BytesPerSecond: given("bytes"), Streams: given("streams"), Watches: given("watches")}
+		_, err := cl.SetLimits(ctx, &accesspb.SetLimitsRequest{User: user, Keyspace: *keyspace, Limits: limits})
+		return err
+	})
+	return c
+}
+
+// runWithUsers makes a command change the user that its argument names, if any, and print the result.
+func runWithUsers(c *cobra.Command, e env, change func(ctx context.Context, cl accesspb.UsersClient, user string) error) {
+	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+		cl, user := accesspb.NewUsersClient(conn), strings.Join(args, "")
+		if err := change(ctx, cl, user); err != nil {
+			return err
+		}
+		resp, err := cl.ListUsers(ctx, &accesspb.ListUsersRequest{})
+		if status.Code(err) == codes.PermissionDenied {
+			return out.value([]userView{}, "done: you are no longer an admin\n")
+		} else if err != nil {
+			return err
+		}
+		return out.users(slices.DeleteFunc(resp.Users, func(u *accesspb.UserInfo) bool { return u.Name != user }))
+	})
+}
+
+func newUserRm(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use: "rm USER", Aliases: []string{"remove"},
+		Short:   "Remove a user, and revoke its certificates",
+		Long:    `Remove a user from the cluster and from all keyspaces, and revoke its certificates. If the command is interrupted, run it again.`,
+		Example: `  cairn user rm app`,
+		Args:    cobra.ExactArgs(1), ValidArgsFunction: completeUsers(e),
+	}
+	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
+		removed, err := accesspb.NewUsersClient(conn).RemoveUser(ctx, &accesspb.RemoveUserRequest{User: args[0]})
+		if err != nil {
+			return err
+		}
+		all := &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_User{User: args[0]}}
+		revoked, err := trustpb.NewTrustClient(conn).RevokeCertificates(ctx, all)
+		if err != nil {
+			return err
+		}
+		if !removed.Existed && len(revoked.Revoked) == 0 {
+			return fmt.Errorf("there is no user %q: see cairn user ls", args[0])
+		}
+		behind, note := out.nodesBehind(revoked.Nodes)
+		return out.value(map[string]any{"removed": args[0], "certificates": len(revoked.Revoked), "nodes_behind": behind},
+			"removed user %s, and revoked %s\n%s", args[0], plural(len(revoked.Revoked), "certificate", "certificates"), note)
+	})
+	return c
+}
+
+func newUserLs(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use: "ls", Aliases: []string{"list"},
+		Short: "List the users with their roles and limits",
+		Example: `  cairn user ls
+  cairn user ls -o json | jq '.[] | select(.roles | index("admin")) | .user'`,
+		Args: cobra.NoArgs,
+	}
+	runWithConn(c, e, statusTimeout, func(ctx context.Context, conn *grpc.ClientConn, _ []string, out printer) error {
+		resp, err := accesspb.NewUsersClient(conn).ListUsers(ctx, &accesspb.ListUsersRequest{})
+		if err != nil {
+			return err
+		}
+		return out.users(resp.Users)
+	})
+	return c
+}
+
+func completeUsers(e env) cobra.CompletionFunc {
+	return connCompleter(e, func(ctx context.Context, conn *grpc.ClientConn) (names []string, err error) {
+		resp, err := accesspb.NewUsersClient(conn).ListUsers(ctx, &accesspb.ListUsersRequest{})
+		for _, u := range resp.GetUsers() {
+			if u.Name != "" && !slices.Contains(names, u.Name) {
+				names = append(names, u.Name)
+			}
+		}
+		return names, err
+	})
+}
+
+// userView is the output for a user in the cluster or in one keyspace. Scripts rely on its JSON: fields may only be added.
+type userView struct {
+	User     string            `json:"user"`     // empty: all users together
+	Keyspace string            `json:"keyspace"` // empty: the cluster
+	Roles    []string          `json:"roles"`
+	Password bool              `json:"password"`
+	Limits   map[string]uint64 `json:"limits"` // by flag of cairn user limit
+}
+
+func (p printer) users(users []*accesspb.UserInfo) error {
+	views, rows := []userView{}, [][]string{{"USER", "KEYSPACE", "ROLES", "PASSWORD", "LIMITS"}}
+	for _, u := range users {
+		l := u.Limits
+		v := userView{u.Name, u.Keyspace, append([]string{}, u.Roles...), u.HasPassword, map[string]uint64{
+			"requests": l.GetRequestsPerSecond(), "bytes": l.GetBytesPerSecond(), "streams": l.GetStreams(), "watches": l.GetWatches(),
+		}}
+		maps.DeleteFunc(v.Limits, func(_ string, n uint64) bool { return n == 0 })
+		var limits []string
+		for _, name := range slices.Sorted(maps.Keys(v.Limits)) {
+			limits = append(limits, fmt.Sprintf("%s=%d", name, v.Limits[name]))
+		}
+		password := "no"
+		if v.Password {
+			password = "yes"
+		}
+		views = append(views, v)
+		rows = append(rows, []string{cmp.Or(v.User, "(all)"), cmp.Or(v.Keyspace, "(cluster)"), orDash(strings.Join(v.Roles, ",")), password, orDash(strings.Join(limits, " "))})
+	}
+	return p.rows(views, rows)
+}

@@ -1,0 +1,217 @@
+package auth
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/caller"
+)
+
+// leases implements Keyspaces for the keyspace default. It holds the keys of each lease.
+type leases map[int64][][]byte
+
+func (leases) KeyspaceOf(context.Context, *Method) (base.KeyspaceID, string, error) {
+	return base.KeyspaceDefault, "default", nil
+}
+
+func (l leases) LeaseKeys(_ context.Context, _ base.KeyspaceID, id int64) ([][]byte, bool, error) {
+	keys, ok := l[id]
+	return keys, ok, nil
+}
+
+// realmWith returns a realm whose users may read and write the keys from "a" to "b".
+func realmWith(users ...*accesspb.User) *accesspb.Realm {
+	for _, u := range users {
+		u.Roles = []string{"a"}
+	}
+	return &accesspb.Realm{KeyspaceId: uint64(base.KeyspaceDefault), Users: users, Roles: []*accesspb.Role{
+		{Name: "a", Grants: []*accesspb.Grant{{Key: []byte("a"), RangeEnd: []byte("b"), Read: true, Write: true}}},
+	}}
+}
+
+func guardWith(realms ...*accesspb.Realm) *Guard {
+	g := NewGuard(slog.New(slog.DiscardHandler), func() int64 { return time.Now().UnixMicro() })
+	g.enforce(realms)
+	return g
+}
+
+func callOf(user string, req any) Call {
+	return Call{Method: &Method{Name: "/test.KV/Call", Needs: Keys, Etcd: true}, Caller: caller.Caller{Kind: caller.User, Name: user}, Request: req, Keyspaces: leases{}}
+}
+
+// try admits a call, and ends it.
+func try(g *Guard, c Call) error {
+	p, err := g.Admit(context.Background(), c)
+	if err == nil {
+		p.End(nil)
+	}
+	return err
+}
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func isThrottled(err error) bool { return errors.As(err, new(*base.Throttled)) }
+
+var get = &pb.RangeRequest{Key: []byte("a")}
+
+func TestChangeWaitsForOlderRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for _, took := range []time.Duration{time.Second, time.Hour} {
+			g := guardWith(realmWith(&accesspb.User{Name: "app"}))
+			older, err := g.Admit(t.Context(), callOf("app", get))
+			must(t, err)
+			stream, err := g.Admit(t.Context(), callOf("app", nil))
+			must(t, err)
+			streaming, start := stream.Last(t.Context()), time.Now()
+			ending := time.AfterFunc(took, func() { older.End(nil) })
+			g.enforce(nil)
+			ending.Stop()
+			if got, want := time.Since(start), min(took, drainTimeout); got != want {
+				t.Errorf("with a request of %s, the change took %s, want %s", took, got, want)
+			}
+			if err := stream.Send(streaming, get); err != ErrReduced {
+				t.Errorf("sending on the user's stream: got %v, want %v", err, ErrReduced)
+			}
+		}
+	})
+}
+
+// A stream outlives its token and changes that add permissions. It does not miss a change between its admission and Last.
+func TestStreamFollowsChanges(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		realm := realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}})
+		g, c := guardWith(realm), callOf("", nil)
+		c.Caller, c.Token = caller.Caller{}, newToken(g.rules.Load().user(base.KeyspaceDefault, "app"), time.Now())
+		stream, err := g.Admit(t.Context(), c)
+		must(t, err)
+		late, err := g.Admit(t.Context(), c)
+		must(t, err)
+		ctx := stream.Last(t.Context())
+		time.Sleep(TokenLifetime)
+		if err := try(g, c); err != rpctypes.ErrGRPCInvalidAuthToken {
+			t.Errorf("a new call with the expired token: got %v", err)
+		}
+		more := Realm{proto.CloneOf(realm)}
+		must(t, more.GrantKeys("a", &accesspb.Grant{Key: []byte("z"), Read: true}))
+		g.enforce([]*accesspb.Realm{more.Realm})
+		must(t, stream.Check(ctx, &pb.RangeRequest{Key: []byte("z")}))
+		g.enforce([]*accesspb.Realm{realm})
+		if context.Cause(ctx) != ErrReduced {
+			t.Error("the stream has outlived a permission that it got while it was open")
+		}
+		g.enforce(nil)
+		if context.Cause(late.Last(t.Context())) != ErrReduced {
+			t.Error("a stream has missed the removal of its user")
+		}
+	})
+}
+
+func TestUnknownRequestIsRefused(t *testing.T) {
+	if err := try(guardWith(realmWith(&accesspb.User{Name: "app"})), callOf("app", &pb.HashRequest{})); err != rpctypes.ErrGRPCPermissionDenied {
+		t.Errorf("got %v, want a refusal", err)
+	}
+}
+
+// A lease gets a key of another user after it was checked.
+func TestLeaseIsCheckedAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g, all := guardWith(realmWith(&accesspb.User{Name: "app"})), leases{1: nil}
+		permitted := func(req any) bool {
+			c := callOf("app", req)
+			c.Keyspaces = all
+			return try(g, c) == nil
+		}
+		renew := func(id int64) bool { return permitted(&pb.LeaseKeepAliveRequest{ID: id}) }
+		if !renew(1) || !renew(2) {
+			t.Fatal("an empty or missing lease is refused")
+		}
+		all[1], all[2] = [][]byte{[]byte("hidden")}, [][]byte{[]byte("hidden")}
+		if remembered, missing, revoke := renew(1), renew(2), permitted(&pb.LeaseRevokeRequest{ID: 1}); !remembered || missing || revoke {
+			t.Errorf("renewing the checked lease: %t, the one that was missing: %t, revoking: %t; want only the first", remembered, missing, revoke)
+		}
+		if time.Sleep(leaseMemory); renew(1) {
+			t.Errorf("the lease is renewed after %s", leaseMemory)
+		}
+	})
+}
+
+func TestLimits(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		realm := realmWith(&accesspb.User{Name: "free"}, &accesspb.User{Name: "slow", Limits: &accesspb.Limits{RequestsPerSecond: proto.Uint64(10), Streams: proto.Uint64(1)}})
+		realm.Limits = &accesspb.Limits{RequestsPerSecond: proto.Uint64(100), BytesPerSecond: proto.Uint64(1000)}
+		g := guardWith(realm, &accesspb.Realm{Users: []*accesspb.User{{Name: "boss", Roles: []string{"admin"}}}})
+		admitted := func(user string) (n int) {
+			for range 1000 {
+				if err := try(g, callOf(user, get)); err == nil {
+					n++
+				} else if !isThrottled(err) {
+					t.Fatal(err)
+				}
+			}
+			return n
+		}
+		for range 2 {
+			if slow, free, boss := admitted("slow"), admitted("free"), admitted("boss"); slow != 10 || free != 90 || boss != 1000 {
+				t.Errorf("admitted %d, %d and %d; want the user's 10, the keyspace's other 90, and all of the admin", slow, free, boss)
+			}
+			time.Sleep(time.Second)
+		}
+
+		stream, err := g.Admit(t.Context(), callOf("slow", nil))
+		must(t, err)
+		if err := try(g, callOf("slow", get)); !isThrottled(err) {
+			t.Errorf("a second call at a time: got %v, want a limit", err)
+		}
+		ctx, start := stream.Last(t.Context()), time.Now()
+		for range 11 {
+			must(t, stream.Send(ctx, &pb.PutRequest{Value: make([]byte, 997)}))
+		}
+		if took := time.Since(start).Round(time.Second); took != 9*time.Second {
+			t.Errorf("sending 11 KB took %s, want 9s: a burst, and the last message on credit", took)
+		}
+		stream.End(nil)
+		time.Sleep(2 * time.Second)
+		must(t, try(g, callOf("slow", get)))
+	})
+}
+
+func TestFloodOfRefusalsIsCounted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := guardWith()
+		var events []string
+		g.RecordEvents(func(e *eventpb.Event) { events = append(events, e.Message) })
+		for range 100 {
+			_ = try(g, callOf("app", get))
+		}
+		time.Sleep(repeatInterval)
+		_ = try(g, callOf("app", get))
+		if len(events) != 2 || !strings.HasSuffix(events[1], "permission denied (after 99 refusals that were not recorded)") {
+			t.Errorf("got the events %q, want one for each minute", events)
+		}
+		for i := range 3 * auditBurst {
+			_ = try(g, callOf(fmt.Sprint(i), get))
+		}
+		if len(events) > 2+auditBurst {
+			t.Errorf("got %d events for different callers, want at most %d", len(events)-2, auditBurst)
+		}
+	})
+}

@@ -1,0 +1,74 @@
+package auth
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"path/filepath"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/router/routertest"
+	"github.com/cairndb/cairn/node/systable"
+)
+
+// TestChangeReachesAllNodes runs stores that do not poll, so that only the change itself can inform them.
+func TestChangeReachesAllNodes(t *testing.T) {
+	var down atomic.Uint64
+	stores := make(map[base.NodeID]*Store)
+	c := routertest.New(t, 3, func(n *routertest.Node) {
+		stores[n.ID] = NewStore(StoreConfig{
+			Guard: guardWith(), Sys: n.Router, Conn: n.Conn, Down: func(id base.NodeID) bool { return uint64(id) == down.Load() },
+			RolesFile: filepath.Join(t.TempDir(), "roles"), Logger: slog.New(slog.DiscardHandler),
+		})
+		accesspb.RegisterEnforcementServer(&n.Services, stores[n.ID])
+	})
+	put := func(key, value []byte) {
+		_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, string(key), string(value))
+		must(t, err)
+	}
+	for id := range stores {
+		put(systable.NodeKey(uint64(id)), routertest.Encode(&metapb.NodeRecord{NodeId: uint64(id), State: metapb.NodeState_NODE_STATE_ACTIVE}))
+	}
+	add := func(ctx context.Context, name string) error {
+		return stores[2].Change(ctx, base.KeyspaceDefault, func(r Realm) error { _ = r.AddUser(name, nil); return nil })
+	}
+	knows := func(id base.NodeID, name string) bool {
+		return stores[id].cfg.Guard.rules.Load().user(base.KeyspaceDefault, name) != nil
+	}
+
+	if err := add(c.Context(), "early"); !errors.As(err, new(*base.Refused)) {
+		t.Errorf("in a cluster that may have older nodes: got %v, want a refusal", err)
+	}
+	put(systable.ClusterVersionKey(), []byte(base.VersionSecurity.String()))
+	must(t, add(c.Context(), "first"))
+	if !knows(1, "first") || !knows(2, "first") || !knows(3, "first") {
+		t.Error("a change has returned before all nodes enforce it")
+	}
+
+	waiting, giveUp := context.WithTimeout(c.Context(), time.Minute)
+	defer giveUp()
+	c.Intercept(func(m routertest.Message) routertest.Fate {
+		if m.Method == "Enforce" && m.To == 3 {
+			giveUp()
+			return routertest.Lose
+		}
+		return routertest.Deliver
+	})
+	if err := add(waiting, "second"); !errors.As(err, new(*base.Ambiguous)) {
+		t.Errorf("with a live node that does not answer: got %v, want an unknown outcome", err)
+	}
+	down.Store(3)
+	must(t, add(c.Context(), "second"))
+	if !knows(1, "second") || knows(3, "second") {
+		t.Errorf("nodes 1 and 3 know the user: %t and %t, want only the first", knows(1, "second"), knows(3, "second"))
+	}
+	must(t, stores[3].refresh(c.Context()))
+	if !knows(3, "second") {
+		t.Error("a node has not caught up with a change that it missed")
+	}
+}
