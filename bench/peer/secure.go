@@ -61,7 +61,7 @@ func (c SecureCairn) Ready(ctx context.Context, l Layout) error {
 	if err := c.replicated(ctx, l.Store[0]); err != nil {
 		return err
 	}
-	if out, err := exec.CommandContext(ctx, c.Path, "user", "add", user, "--role", "readwrite", "--host", l.Store[0]).CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(ctx, c.Path, "user", "grant", user, "--role", "readwrite", "--host", l.Store[0]).CombinedOutput(); err != nil {
 		return fmt.Errorf("cairn user add: %w: %s", err, out)
 	}
 	return readAll(ctx, l, c.TLS)
