@@ -26,7 +26,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
@@ -80,11 +79,13 @@ func (c *testCluster) admin(i int) *grpc.ClientConn {
 // user issues a certificate to a user who may read and write.
 func (c *testCluster) user(admin *grpc.ClientConn, name string, ttl time.Duration) (credentials.TransportCredentials, *trustpb.CertificateRecord) {
 	c.t.Helper()
-	retry(c, accesspb.NewUsersClient(admin).GrantRole, &accesspb.GrantRoleRequest{User: name, Role: "readwrite"})
-	return c.certificate(admin, name, ttl)
+	c.grant(admin, name, "readwrite", "")
+	cfg, record := c.certificate(admin, name, ttl)
+	return credentials.NewTLS(cfg), record
 }
 
-func (c *testCluster) certificate(admin *grpc.ClientConn, name string, ttl time.Duration) (credentials.TransportCredentials, *trustpb.CertificateRecord) {
+// certificate issues a certificate. A ttl of 0 is the default.
+func (c *testCluster) certificate(admin *grpc.ClientConn, name string, ttl time.Duration) (*tls.Config, *trustpb.CertificateRecord) {
 	c.t.Helper()
 	key, err := pki.NewKey()
 	check(c.t, err)
@@ -93,7 +94,7 @@ func (c *testCluster) certificate(admin *grpc.ClientConn, name string, ttl time.
 	resp := retry(c, trustpb.NewTrustClient(admin).IssueCertificate, &trustpb.IssueCertificateRequest{User: name, PublicKey: public, TtlMicros: ttl.Microseconds()})
 	cfg := &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{{Certificate: resp.Chain, PrivateKey: key}}}
 	cfg.RootCAs.AppendCertsFromPEM(pki.EncodeCertificates(resp.Authorities...))
-	return credentials.NewTLS(cfg), resp.Record
+	return cfg, resp.Record
 }
 
 // put writes a key, and returns the certificate of the node if the connection has TLS.
@@ -190,7 +191,7 @@ func TestCertificatesChangeUnderLoad(t *testing.T) {
 	c.awaitRefusal(expiring)
 
 	other, record := c.certificate(admin, "app", 0)
-	revoked := c.dial(2, other)
+	revoked := c.dial(2, credentials.NewTLS(other))
 	c.awaitPut(revoked)
 	retry(c, ca.RotateAuthority, &trustpb.RotateAuthorityRequest{})
 	awaitCertificates("certificates of the new CA", func(got *x509.Certificate) bool { return !strings.HasSuffix(got.Issuer.CommonName, "CA 1") })
@@ -218,7 +219,7 @@ func TestCertificatesChangeUnderLoad(t *testing.T) {
 	c.awaitRefusal(c.dial(0, app))
 	c.start(2)
 	c.awaitReady(2)
-	c.awaitPut(c.dial(2, fresh))
+	c.awaitPut(c.dial(2, credentials.NewTLS(fresh)))
 }
 
 // add starts a node that joins through node 0, and returns its index.
