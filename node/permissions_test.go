@@ -124,22 +124,28 @@ func TestAnonymousCallsAreLimited(t *testing.T) {
 	c.addPassword(t.Context(), admin, "app", "root")
 	conn := c.dial(0, credentials.NewTLS(c.tls(admin, "", 0)))
 	withToken := metadata.AppendToOutgoingContext(t.Context(), rpctypes.TokenFieldNameGRPC, c.login(t.Context(), conn, "app"))
-	flood, cancel := context.WithCancel(t.Context())
+	const healthCheck = "/grpc.health.v1.Health/Check"
+	flood, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
-	for range 200 { // their requests never arrive
-		_, err := conn.NewStream(flood, &grpc.StreamDesc{ClientStreams: true}, pb.KV_Put_FullMethodName)
+	unfinished := func(method string) grpc.ClientStream {
+		stream, err := conn.NewStream(flood, &grpc.StreamDesc{ClientStreams: true}, method)
 		check(t, err)
+		return stream
+	}
+	wantError(t, unfinished(pb.KV_Put_FullMethodName).RecvMsg(&emptypb.Empty{}), "user name is empty")
+	for range 200 {
+		unfinished(pb.Auth_Authenticate_FullMethodName)
 	}
 	c.eventually("the limit", func() error {
-		if _, err := put(t.Context(), conn); !errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) {
-			_, _ = conn.NewStream(flood, &grpc.StreamDesc{ClientStreams: true}, pb.KV_Put_FullMethodName) // the login may have held a place
-			return fmt.Errorf("put returned %v", err)
+		unfinished(pb.Auth_Authenticate_FullMethodName) // the login above may have held a place
+		if err := callEmpty(t.Context(), conn, healthCheck); !errors.Is(err, rpctypes.ErrGRPCRequestTooManyRequests) {
+			return fmt.Errorf("a health check returned %v", err)
 		}
 		return nil
 	})
 	check(t, c.settled(func() error { _, err := put(withToken, conn); return err }))
 	cancel()
-	c.eventually("room for a call", func() error { return callEmpty(t.Context(), conn, "/grpc.health.v1.Health/Check") })
+	c.eventually("room for a call", func() error { return callEmpty(t.Context(), conn, healthCheck) })
 }
 
 // checkDeclarations compares the permissions of all methods with permissionsFile, and returns them.
@@ -219,12 +225,15 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 	}
 	anonymous, stranger, viewer := c.tls(admin, "", 0), c.tls(admin, "stranger", 0), c.tls(admin, "a-viewer", 0)
 	for route, needs := range c.nodes[0].http.Routes() {
+		if strings.HasPrefix(route, "/v3/") {
+			continue // the gateway follows below
+		}
 		path := strings.NewReplacer("GET ", "", "{name}", "x").Replace(route)
 		for cfg, refusal := range map[*tls.Config]int{anonymous: http.StatusUnauthorized, stranger: http.StatusForbidden, viewer: http.StatusOK} {
 			if needs == auth.Public {
 				refusal = http.StatusOK
 			}
-			if code, body := request(cfg, "", http.MethodGet, path); code != refusal && route != "/v3/" {
+			if code, body := request(cfg, "", http.MethodGet, path); code != refusal {
 				t.Errorf("GET %s: got %d %.100s, want %d", path, code, body, refusal)
 			}
 		}

@@ -339,9 +339,10 @@ func TestRolesInACluster(t *testing.T) {
 	anonymous := credentials.NewTLS(c.tls(admin, "", 0))
 	withToken := metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, c.login(ctx, c.dial(0, anonymous), "app"))
 	ops, stranger := c.dialAs(2, admin, "ops"), c.dialAs(2, admin, "stranger")
+	var conns []*grpc.ClientConn
 	for i := range c.nodes {
-		conn := c.dial(i, anonymous)
-		c.eventually("a put with the token", func() error { _, err := put(withToken, conn); return err })
+		conns = append(conns, c.dial(i, anonymous))
+		c.eventually("a put with the token", func() error { _, err := put(withToken, conns[i]); return err })
 	}
 	cluster := clusterpb.NewClusterClient(ops)
 	retry(c, cluster.ChangeNode, &clusterpb.ChangeNodeRequest{NodeId: 1, Change: clusterpb.NodeChange_NODE_CHANGE_CORDON, DryRun: true})
@@ -351,6 +352,15 @@ func TestRolesInACluster(t *testing.T) {
 		c.stop(i)
 	}
 	c.start(2)
+	c.eventually("an answer to a token that cannot be verified yet", func() error {
+		err := callEmpty(withToken, conns[2], pb.Watch_Watch_FullMethodName)
+		if isRefusal(err) {
+			t.Fatalf("a node that cannot know the users has refused a token: %v", err)
+		} else if strings.Contains(err.Error(), "has not read the cluster's users") {
+			return nil
+		}
+		return err
+	})
 	retry(c, cluster.NodeStatus, &clusterpb.NodeStatusRequest{})
 	wantError(t, errorOf(ctx, c, clusterpb.NewClusterClient(stranger).NodeStatus, &clusterpb.NodeStatusRequest{}), "role viewer")
 }

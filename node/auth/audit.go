@@ -96,7 +96,7 @@ func (a *audit) refused(p *Pass, err error) {
 		clear(a.recorded)
 	}
 	if a.omitted > 0 {
-		reason += fmt.Sprintf(" (after %d refusals that were not recorded)", a.omitted)
+		reason += fmt.Sprintf(" (earlier refusals not recorded: %d)", a.omitted)
 	}
 	a.recorded[r], a.omitted = now, 0
 	a.mu.Unlock()

@@ -22,6 +22,7 @@ import (
 type Guard struct {
 	now       func() time.Time
 	rules     atomic.Pointer[rules]
+	current   atomic.Bool // the rules were read from `sys` since the start
 	logins    *logins
 	meters    sync.Map // of *meter, by meterKey
 	strangers strangers
@@ -80,6 +81,8 @@ type decision struct {
 // still permitted, and a refusal for the rest.
 var ErrReduced = status.Error(codes.Unavailable, "etcdserver: the caller's permissions have changed")
 
+var errNotCurrent = &base.Fenced{Reason: "this node has not read the cluster's users yet"}
+
 var errNoCertificate = status.Error(codes.Unauthenticated, "this call needs a client certificate: an admin issues one with cairn user add")
 
 // NewGuard returns a guard that writes the audit trail to log. unixMicros is the wall clock, by which tokens expire.
@@ -92,7 +95,7 @@ func NewGuard(log *slog.Logger, unixMicros func() int64) *Guard {
 // RecordEvents makes the guard pass the audit trail to record as well.
 func (g *Guard) RecordEvents(record func(*eventpb.Event)) { g.audit.events.Store(&record) }
 
-// Screen refuses a call that no rules could admit. It comes first, so that a stranger learns nothing about the state of the node, and causes no work.
+// Screen refuses a call that no rules could admit for its kind of caller. It needs no rules, so it can precede the checks of the node's state.
 // For a method that only nodes may call, it is the whole check.
 func (g *Guard) Screen(c *Call) error {
 	most := ofAdmin

@@ -204,7 +204,7 @@ func TestFloodOfRefusalsIsCounted(t *testing.T) {
 		}
 		time.Sleep(repeatInterval)
 		_ = try(g, callOf("app", get))
-		if len(events) != 2 || !strings.HasSuffix(events[1], "permission denied (after 99 refusals that were not recorded)") {
+		if len(events) != 2 || !strings.HasSuffix(events[1], "permission denied (earlier refusals not recorded: 99)") {
 			t.Errorf("got the events %q, want one for each minute", events)
 		}
 		for i := range 3 * auditBurst {

@@ -10,7 +10,6 @@ import (
 	"os"
 	"slices"
 	"sync"
-	"sync/atomic"
 
 	"github.com/google/renameio/v2"
 	"golang.org/x/sync/errgroup"
@@ -44,9 +43,8 @@ type StoreConfig struct {
 // Store reads and changes the realms in `sys`, and keeps the rules of this node's guard up to date. It is safe for concurrent use.
 type Store struct {
 	accesspb.UnimplementedEnforcementServer
-	cfg     StoreConfig
-	first   singleflight.Group
-	current atomic.Bool // `sys` was read since the start
+	cfg   StoreConfig
+	first singleflight.Group
 
 	mu       sync.Mutex
 	revision int64  // that the guard enforces
@@ -102,7 +100,7 @@ func (s *Store) Stop() {
 // Await returns when the guard can decide on a call. After a start that takes a read of `sys`: the users may have changed meanwhile.
 func (s *Store) Await(ctx context.Context, c *Call) error {
 	kind := c.Caller.Kind
-	if s.current.Load() || kind == caller.Node || kind == caller.LocalAdmin || !c.Method.Etcd && kind != caller.User {
+	if s.cfg.Guard.current.Load() || kind == caller.Node || kind == caller.LocalAdmin || !c.Method.Etcd && kind != caller.User {
 		return nil
 	}
 	if !c.Method.Etcd {
@@ -118,7 +116,7 @@ func (s *Store) Await(ctx context.Context, c *Call) error {
 		err = ctx.Err()
 	}
 	if err != nil && c.Method.Etcd {
-		return &base.Fenced{Reason: "this node has not read the cluster's users yet"}
+		return errNotCurrent
 	}
 	return nil
 }
@@ -150,7 +148,7 @@ func (s *Store) refresh(ctx context.Context) error {
 		}
 		s.install(revision, realms)
 	}
-	s.current.Store(true)
+	s.cfg.Guard.current.Store(true)
 	return nil
 }
 

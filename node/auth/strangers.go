@@ -15,20 +15,30 @@ type strangers struct {
 	calls map[netip.Addr]int
 }
 
-// Receive is called before a request is read, which may take megabytes. It limits the calls of a host that has neither a certificate nor a token.
-// Unless it fails, done must be called when the call ends; done is nil for other callers. It does not block.
+// Receive is called before a request is read, which may take megabytes. A caller with neither a certificate nor a token is refused, or limited if
+// the method is public. Unless done is nil, it must be called when the call ends. Receive does not block.
 func (g *Guard) Receive(c *Call) (done func(), err error) {
 	if c.Caller.Kind != caller.Anonymous {
 		return nil, nil
 	}
-	if _, err := g.rules.Load().verifyToken(c.Token, time.Time{}); err == nil {
+	current := g.current.Load() // before the rules
+	if _, err = g.rules.Load().verifyToken(c.Token, time.Time{}); err == nil {
 		return nil, nil // even if it has expired: all requests of a client then log in again at once, and send it along
+	}
+	p := Pass{Call: *c, guard: g, needs: c.Method.Needs}
+	switch {
+	case p.needs == Public:
+	case c.Method.Etcd && c.Token != "" && !current:
+		return nil, errNotCurrent // the client tries again; after a refusal it would give up its watches
+	case c.Method.Etcd && c.Token != "":
+		return nil, p.refuse(err)
+	default:
+		return nil, p.refuse(p.denial())
 	}
 	host := hostOf(c.Caller.Address)
 	done = func() { g.strangers.add(host, -1) }
 	if g.strangers.add(host, 1) > strangerCalls {
 		done()
-		p := Pass{Call: *c, guard: g}
 		return nil, p.refuse(&base.Throttled{What: "limit of anonymous calls", RetryAfter: rateBurst})
 	}
 	return done, nil

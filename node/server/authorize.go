@@ -53,7 +53,7 @@ func (s *Server) receive(ctx context.Context, info *tap.Info) (context.Context, 
 	if done != nil {
 		context.AfterFunc(ctx, done)
 	}
-	return ctx, ToStatus(err)
+	return ctx, failed(ctx, method.Name, err)
 }
 
 // screen describes a call, and refuses it if its kind of caller can never be permitted.
@@ -229,25 +229,29 @@ func isGateway(ctx context.Context) bool {
 	return ok && p.Addr.Network() == gatewayNetwork
 }
 
-// authorizeHTTP lets next answer the requests that have a permission.
+// authorizeHTTP lets next answer the requests that have a permission. For the JSON gateway, the call that a request becomes is checked; only callers
+// without any credentials are refused here, before their request is parsed.
 func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.Handler) http.Handler {
-	method := &auth.Method{Name: route, Needs: needs}
+	method := &auth.Method{Name: route, Needs: needs, Etcd: route == gatewayRoute}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		c := auth.Call{Method: method, Caller: caller.FromContext(r.Context()), Token: tokenOfHTTP(r)}
 		done, err := s.cfg.Guard.Receive(&c)
 		if done != nil {
 			defer done()
 		}
-		var pass *auth.Pass
-		if err == nil {
-			pass, err = s.cfg.Guard.Admit(r.Context(), c)
+		if err == nil && !method.Etcd {
+			var pass *auth.Pass
+			if pass, err = s.cfg.Guard.Admit(r.Context(), c); err == nil {
+				defer pass.End(nil)
+			}
 		}
 		if err != nil {
 			st := status.Convert(ToStatus(err))
-			http.Error(w, st.Message(), runtime.HTTPStatusFromCode(st.Code()))
+			w.Header().Set("Content-Type", "application/json")
+			w.WriteHeader(runtime.HTTPStatusFromCode(st.Code()))
+			writeJSON(w, map[string]any{"code": st.Code(), "message": st.Message()}) // as the gateway does
 			return
 		}
-		defer pass.End(nil)
 		next.ServeHTTP(w, r)
 	})
 }

@@ -21,6 +21,9 @@ import (
 	"go.etcd.io/etcd/api/v3/version"
 )
 
+// gatewayRoute is the route of the JSON gateway. Each request becomes a call, which needs its own permission.
+const gatewayRoute = "/v3/"
+
 // HTTPConfig configures an HTTPHandler.
 type HTTPConfig struct {
 	// Conn is a connection to this node's gRPC server.
@@ -93,7 +96,8 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 		h.routes[route] = needs
 		mux.Handle(route, cfg.Authorize(route, needs, next))
 	}
-	handle("/v3/", auth.Public, overWebSocket(gateway)) // each request becomes a call, which needs its own permission
+	handle(gatewayRoute, auth.User, overWebSocket(gateway))
+	handle("/v3/auth/authenticate", auth.Public, gateway)
 	handle("/version", auth.Public, get(cfg.version))
 	handle("/metrics", auth.Viewer, cfg.Metrics)
 	handle("GET /config/{name}", auth.Viewer, http.HandlerFunc(cfg.config))
