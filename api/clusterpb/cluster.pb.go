@@ -5135,7 +5135,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x16FAILURE_KIND_THROTTLED\x10\x03\x12\x18\n" +
 	"\x14FAILURE_KIND_REFUSED\x10\x04\x12\x1f\n" +
 	"\x1bFAILURE_KIND_SEVERAL_RANGES\x10\x05\x12\x1c\n" +
-	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xf7\x19\n" +
+	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xdd\x1a\n" +
 	"\aCluster\x12Y\n" +
 	"\bIdentity\x12!.cairn.cluster.v1.IdentityRequest\x1a\".cairn.cluster.v1.IdentityResponse\"\x06\u0083\x1c\x02\t\x05\x12L\n" +
 	"\x04Init\x12\x1d.cairn.cluster.v1.InitRequest\x1a\x1e.cairn.cluster.v1.InitResponse\"\x05\u0083\x1c\x01\a\x12L\n" +
@@ -5175,7 +5175,8 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"ListEvents\x12#.cairn.cluster.v1.ListEventsRequest\x1a$.cairn.cluster.v1.ListEventsResponse\"\x05\u0083\x1c\x01\x05\x12[\n" +
 	"\tSetConfig\x12\".cairn.cluster.v1.SetConfigRequest\x1a#.cairn.cluster.v1.SetConfigResponse\"\x05\u0083\x1c\x01\a\x12[\n" +
 	"\tGetConfig\x12\".cairn.cluster.v1.GetConfigRequest\x1a#.cairn.cluster.v1.GetConfigResponse\"\x05\u0083\x1c\x01\x05\x12a\n" +
-	"\vListConfigs\x12$.cairn.cluster.v1.ListConfigsRequest\x1a%.cairn.cluster.v1.ListConfigsResponse\"\x05\u0083\x1c\x01\x05\x12c\n" +
+	"\vListConfigs\x12$.cairn.cluster.v1.ListConfigsRequest\x1a%.cairn.cluster.v1.ListConfigsResponse\"\x05\u0083\x1c\x01\x05\x12d\n" +
+	"\fDeleteConfig\x12%.cairn.cluster.v1.DeleteConfigRequest\x1a&.cairn.cluster.v1.DeleteConfigResponse\"\x05\u0083\x1c\x01\a\x12c\n" +
 	"\vWatchConfig\x12$.cairn.cluster.v1.WatchConfigRequest\x1a%.cairn.cluster.v1.WatchConfigResponse\"\x05\u0083\x1c\x01\x050\x01\x12s\n" +
 	"\x11GetClusterVersion\x12*.cairn.cluster.v1.GetClusterVersionRequest\x1a+.cairn.cluster.v1.GetClusterVersionResponse\"\x05\u0083\x1c\x01\x05\x12m\n" +
 	"\x0fFinalizeUpgrade\x12(.cairn.cluster.v1.FinalizeUpgradeRequest\x1a).cairn.cluster.v1.FinalizeUpgradeResponse\"\x05\u0083\x1c\x01\aB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
@@ -5292,16 +5293,18 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(*SetConfigRequest)(nil),          // 94: cairn.cluster.v1.SetConfigRequest
 	(*GetConfigRequest)(nil),          // 95: cairn.cluster.v1.GetConfigRequest
 	(*ListConfigsRequest)(nil),        // 96: cairn.cluster.v1.ListConfigsRequest
-	(*WatchConfigRequest)(nil),        // 97: cairn.cluster.v1.WatchConfigRequest
-	(*GetClusterVersionRequest)(nil),  // 98: cairn.cluster.v1.GetClusterVersionRequest
-	(*FinalizeUpgradeRequest)(nil),    // 99: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*ListShardsResponse)(nil),        // 100: cairn.cluster.v1.ListShardsResponse
-	(*SetConfigResponse)(nil),         // 101: cairn.cluster.v1.SetConfigResponse
-	(*GetConfigResponse)(nil),         // 102: cairn.cluster.v1.GetConfigResponse
-	(*ListConfigsResponse)(nil),       // 103: cairn.cluster.v1.ListConfigsResponse
-	(*WatchConfigResponse)(nil),       // 104: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionResponse)(nil), // 105: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeResponse)(nil),   // 106: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*DeleteConfigRequest)(nil),       // 97: cairn.cluster.v1.DeleteConfigRequest
+	(*WatchConfigRequest)(nil),        // 98: cairn.cluster.v1.WatchConfigRequest
+	(*GetClusterVersionRequest)(nil),  // 99: cairn.cluster.v1.GetClusterVersionRequest
+	(*FinalizeUpgradeRequest)(nil),    // 100: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*ListShardsResponse)(nil),        // 101: cairn.cluster.v1.ListShardsResponse
+	(*SetConfigResponse)(nil),         // 102: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 103: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 104: cairn.cluster.v1.ListConfigsResponse
+	(*DeleteConfigResponse)(nil),      // 105: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigResponse)(nil),       // 106: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 107: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 108: cairn.cluster.v1.FinalizeUpgradeResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	7,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
@@ -5405,45 +5408,47 @@ var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	94,  // 98: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
 	95,  // 99: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
 	96,  // 100: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
-	97,  // 101: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
-	98,  // 102: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
-	99,  // 103: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
-	51,  // 104: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	53,  // 105: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	55,  // 106: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	57,  // 107: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	59,  // 108: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	61,  // 109: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	68,  // 110: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	38,  // 111: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	40,  // 112: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	42,  // 113: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	44,  // 114: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	49,  // 115: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	30,  // 116: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	48,  // 117: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	37,  // 118: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	6,   // 119: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	9,   // 120: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	11,  // 121: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	13,  // 122: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	15,  // 123: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	17,  // 124: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	19,  // 125: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	21,  // 126: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	23,  // 127: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	26,  // 128: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	28,  // 129: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	100, // 130: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	93,  // 131: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	101, // 132: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
-	102, // 133: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
-	103, // 134: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
-	104, // 135: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
-	105, // 136: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
-	106, // 137: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
-	104, // [104:138] is the sub-list for method output_type
-	70,  // [70:104] is the sub-list for method input_type
+	97,  // 101: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
+	98,  // 102: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
+	99,  // 103: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
+	100, // 104: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
+	51,  // 105: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	53,  // 106: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	55,  // 107: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	57,  // 108: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	59,  // 109: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	61,  // 110: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	68,  // 111: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38,  // 112: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40,  // 113: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42,  // 114: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	44,  // 115: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	49,  // 116: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30,  // 117: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	48,  // 118: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37,  // 119: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,   // 120: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,   // 121: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11,  // 122: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	13,  // 123: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15,  // 124: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17,  // 125: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19,  // 126: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21,  // 127: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23,  // 128: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26,  // 129: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28,  // 130: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	101, // 131: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	93,  // 132: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	102, // 133: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	103, // 134: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	104, // 135: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	105, // 136: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
+	106, // 137: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	107, // 138: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	108, // 139: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	105, // [105:140] is the sub-list for method output_type
+	70,  // [70:105] is the sub-list for method input_type
 	70,  // [70:70] is the sub-list for extension type_name
 	70,  // [70:70] is the sub-list for extension extendee
 	0,   // [0:70] is the sub-list for field type_name

@@ -4,6 +4,7 @@
 //	delivery.go   the loop; start here
 //	documents.go  applying a document, and watching it
 //	inspect.go    the report
+//	handover.go   leaders that need a restart for their settings
 //	file.go       a receiver that keeps a file current
 package delivery
 
@@ -19,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/config"
 	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/systable"
@@ -30,6 +32,8 @@ type Receiver struct {
 	Document string
 	Group    string // selects an overlay; may be empty
 	shard.Configurable
+	// HandOver starts to hand over shards of the group, if possible to preferred nodes. It is nil for a receiver without shards.
+	HandOver func(ctx context.Context, group string, ids []shard.ID, preferred func(node uint64) bool)
 }
 
 // Process restarts the process that runs the node.
@@ -76,6 +80,7 @@ type Delivery struct {
 	wg     sync.WaitGroup
 
 	counters map[int]shard.Verification // the last one of each receiver; used only by run
+	secrets  config.Secrets             // of all receivers at the last inspection; used only by run
 
 	mu             sync.Mutex
 	core           *rollout.Node
@@ -129,6 +134,7 @@ func (d *Delivery) OnTargets(t *metapb.Targets, age time.Duration) {
 func (d *Delivery) restart(t *metapb.RestartTarget) {
 	d.record("restarting for operation %d", t.OpId)
 	if err := d.cfg.Process.Restart(t); err != nil {
+		d.record("cannot restart: %v", err)
 		d.update(func() {
 			d.core.OnRestartFailed()
 			d.restartFailure = &metapb.RestartFailure{OpId: t.OpId, Binary: t.Binary, Reason: clip("cannot restart: " + err.Error())}
@@ -166,8 +172,11 @@ func (d *Delivery) run() {
 		t := d.Targets()
 		if t == nil {
 			t = d.storedTargets()
-		} else if err := d.cfg.Host.SetClusterVersion(base.ClusterVersion(t.ClusterVersion)); err != nil {
-			d.cfg.Logger.Warn("cannot store the cluster version", "error", err)
+		} else {
+			d.forgetOthers(t)
+			if err := d.cfg.Host.SetClusterVersion(base.ClusterVersion(t.ClusterVersion)); err != nil {
+				d.cfg.Logger.Warn("cannot store the cluster version", "error", err)
+			}
 		}
 		for _, target := range t.Documents {
 			d.apply(target)

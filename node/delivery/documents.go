@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -47,13 +48,19 @@ func (d *Delivery) current(name string) *version {
 func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	var needed bool
 	var before *metapb.DocumentStatus
-	if d.update(func() { needed, before = d.core.Needs(t), d.core.Status(t) }); !needed {
+	if d.update(func() { needed, before = d.core.Needs(t), d.core.Status(t) }); !needed && !d.mustUndo(t, before) {
 		d.store(t)
 		return
 	}
 	v, err := d.fetch(t)
+	if err == nil && t.Version > 0 {
+		d.mark(t.Name, true)
+	}
 	if err == nil {
 		err = d.configure(t.Name, v)
+	}
+	if err == nil && t.Version == 0 {
+		d.mark(t.Name, false)
 	}
 	if err == nil {
 		d.update(func() {
@@ -76,6 +83,31 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 	if refused && reason != before.Pending && d.ctx.Err() == nil {
 		d.record("refused %s v%d: %s", t.Name, t.Version, reason)
 	}
+}
+
+// marker is a file that exists while the receivers may have a version of a document. Those in other processes keep it when the node restarts.
+func (d *Delivery) marker(document string) string { return d.path(document) + ".delivered" }
+
+func (d *Delivery) mark(document string, delivered bool) {
+	path := d.marker(document)
+	var err error
+	if delivered {
+		err = errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), renameio.WriteFile(path, nil, 0o600))
+	} else {
+		err = os.RemoveAll(path)
+	}
+	if err != nil {
+		d.cfg.Logger.Warn("cannot record the delivery of a document", "document", document, "error", err)
+	}
+}
+
+// mustUndo reports whether the first version of a document was delivered before this start, and has been rolled back since.
+func (d *Delivery) mustUndo(t *metapb.DocumentTarget, status *metapb.DocumentStatus) bool {
+	if t.Version > 0 || status.Refusal != "" {
+		return false
+	}
+	_, err := os.Stat(d.marker(t.Name))
+	return err == nil
 }
 
 // fallback returns the last version that all receivers took, possibly before this start.
@@ -163,6 +195,40 @@ func (d *Delivery) store(t *metapb.DocumentTarget) {
 	}
 }
 
+// forgetOthers forgets the documents that have been deleted, or whose only rollout was taken back.
+func (d *Delivery) forgetOthers(t *metapb.Targets) {
+	target := func(name string) *metapb.DocumentTarget {
+		if i := slices.IndexFunc(t.Documents, func(t *metapb.DocumentTarget) bool { return t.Name == name }); i >= 0 {
+			return t.Documents[i]
+		}
+		return nil
+	}
+	d.update(func() {
+		maps.DeleteFunc(d.documents, func(name string, _ *version) bool { return target(name) == nil })
+	})
+	for _, name := range d.storedNames(".json") {
+		if t := target(name); t.GetVersion() == 0 && t.GetOpId() == 0 {
+			_ = os.Remove(d.path(name)) // tried again with the next targets
+		}
+	}
+	for _, name := range d.storedNames(".json.delivered") {
+		if target(name) == nil {
+			d.mark(name, false)
+		}
+	}
+}
+
+// storedNames returns the documents that have a file with a suffix.
+func (d *Delivery) storedNames(suffix string) (names []string) {
+	files, _ := os.ReadDir(filepath.Join(d.cfg.StoreDir, "config")) // there may be none
+	for _, f := range files {
+		if name, ok := strings.CutSuffix(f.Name(), suffix); ok {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
 // load returns the stored version of a document, or nil.
 func (d *Delivery) load(name string) *version {
 	v := &version{}
@@ -182,9 +248,7 @@ func (d *Delivery) load(name string) *version {
 // storedTargets returns the stable versions from before this start.
 func (d *Delivery) storedTargets() *metapb.Targets {
 	t := &metapb.Targets{}
-	files, _ := os.ReadDir(filepath.Dir(d.path("x"))) // there may be none
-	for _, f := range files {
-		name := strings.TrimSuffix(f.Name(), ".json")
+	for _, name := range d.storedNames(".json") {
 		if v := d.load(name); v != nil {
 			t.Documents = append(t.Documents, &metapb.DocumentTarget{Name: name, Version: v.Number, Features: v.Features})
 		}

@@ -24,7 +24,7 @@ import (
 func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
 	report := &metapb.NodeReport{Revision: t.Revision, Checks: make([]*metapb.CheckResult, len(t.Checks))}
 	var checks sync.WaitGroup
-	defer checks.Wait()
+	d.secrets = nil
 	for i, check := range t.Checks {
 		checks.Go(func() { report.Checks[i] = d.check(check) })
 	}
@@ -34,24 +34,30 @@ func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
 		report.Documents = append(report.Documents, statuses[target.Name])
 	}
 	if len(t.Rollouts) > 0 {
-		report.Problem = clip(d.cfg.Host.Problem())
+		report.Problem = d.cfg.Host.Problem()
 	}
 	if d.cfg.Process != nil {
 		report.Binaries = clipAll(d.cfg.Process.Binaries(), 4*maxItems)
 	}
 	for i, r := range d.cfg.Receivers {
 		if status := statuses[r.Document]; status != nil || len(t.Rollouts) > 0 {
-			d.verify(i, cmp.Or(status, &metapb.DocumentStatus{}), report)
+			d.verify(i, t, cmp.Or(status, &metapb.DocumentStatus{}), report)
 		}
+	}
+	checks.Wait()
+	report.Problem = clip(d.secrets.Hide(report.Problem))
+	for _, c := range report.Checks {
+		c.Failure = clip(d.secrets.Hide(c.Failure))
 	}
 	return report
 }
 
 // verify adds what a receiver reads back to the status of its document, and to the report.
-func (d *Delivery) verify(i int, status *metapb.DocumentStatus, report *metapb.NodeReport) {
+func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatus, report *metapb.NodeReport) {
 	r := d.cfg.Receivers[i]
 	v := d.current(r.Document)
 	c, secrets, err := d.resolve(v, r)
+	d.secrets = append(d.secrets, secrets...)
 	var got shard.Verification
 	if err == nil {
 		ctx, cancel := context.WithTimeout(d.ctx, inspectTimeout)
@@ -84,7 +90,15 @@ func (d *Delivery) verify(i int, status *metapb.DocumentStatus, report *metapb.N
 		}
 	}
 	status.Differences = clipAll(status.Differences, maxItems)
-	report.Problem = cmp.Or(report.Problem, clip(secrets.Hide(got.Problem)))
+	for _, target := range t.Documents {
+		if target.Name == r.Document && target.Version == v.Number && target.OpId != 0 { // only a version that is being tried out can be the cause
+			status.Refusal = cmp.Or(status.Refusal, clip(secrets.Hide(got.Refusal)))
+		}
+	}
+	if len(got.HandOver) > 0 {
+		d.handOver(r, t, v.Number, got.HandOver)
+	}
+	report.Problem = cmp.Or(report.Problem, got.Problem)
 	if last, ok := d.counters[i]; ok && got.Requests > last.Requests && got.Errors >= last.Errors {
 		report.ErrorRate = max(report.ErrorRate, min(1, float64(got.Errors-last.Errors)/float64(got.Requests-last.Requests)))
 	}
@@ -106,7 +120,7 @@ func (d *Delivery) check(check string) *metapb.CheckResult {
 	if err != nil {
 		failure = err.Error()
 	}
-	return &metapb.CheckResult{Check: check, Answered: err == nil, Failure: clip(failure)}
+	return &metapb.CheckResult{Check: check, Answered: err == nil, Failure: failure}
 }
 
 // runProgram runs only programs that are installed on the node: starting a rollout must not give anybody a shell.
