@@ -23,6 +23,9 @@ import (
 //   - an ambiguous result is etcd's time-out, whose outcome clients already treat as unknown;
 //   - errors of kv/eval (compacted, key not found, …) are etcd's already and pass unchanged.
 func ToStatus(err error) error {
+	if err == nil {
+		return nil // before the variables, which are allocated
+	}
 	var (
 		ambiguous *base.Ambiguous
 		notLeader *base.NotLeader
@@ -42,8 +45,6 @@ func ToStatus(err error) error {
 		typed     rpctypes.EtcdError
 	)
 	switch {
-	case err == nil:
-		return nil
 	// Ambiguous comes first: whatever its cause, the request may still take effect.
 	case errors.As(err, &ambiguous):
 		if errors.Is(err, context.Canceled) {
