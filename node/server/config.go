@@ -33,6 +33,11 @@ func (s *clusterService) ListConfigs(ctx context.Context, req *clusterpb.ListCon
 	return s.cfg.node().Operations.ListConfigs(ctx, req)
 }
 
+// DeleteConfig deletes a document.
+func (s *clusterService) DeleteConfig(ctx context.Context, req *clusterpb.DeleteConfigRequest) (*clusterpb.DeleteConfigResponse, error) {
+	return &clusterpb.DeleteConfigResponse{}, s.cfg.node().Operations.DeleteConfig(ctx, req.Name, req.Force)
+}
+
 // WatchConfig streams the settings of this node.
 func (s *clusterService) WatchConfig(req *clusterpb.WatchConfigRequest, out grpc.ServerStreamingServer[clusterpb.WatchConfigResponse]) error {
 	return s.cfg.node().Delivery.Watch(out.Context(), req.Name, req.Group, out.Send)
@@ -50,7 +55,7 @@ func (s *clusterService) FinalizeUpgrade(ctx context.Context, req *clusterpb.Fin
 	return &clusterpb.FinalizeUpgradeResponse{Previous: previous.String(), Version: v.String()}, err
 }
 
-// config serves GET /config/NAME?group=GROUP&not=VERSION: the settings of this node as JSON. With not, the response waits until the version is another one.
+// config serves GET /config/NAME?group=GROUP&not=VERSION: the settings of this node as JSON. With not, the response waits for a different version.
 func (c *HTTPConfig) config(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithCancel(r.Context())
 	defer cancel()
