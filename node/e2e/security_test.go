@@ -51,6 +51,12 @@ func TestSecureCluster(t *testing.T) {
 		_, err := run(time.Minute, "user", "add", "app", "--role", "readwrite", "--out", app, "--host", db1.store)
 		return err
 	})
+	want("does not have the role viewer", "status", "--host", addrs[0], "--certs", app)
+	want(": Status: user app does not have the role viewer", "events", "--kind", "denied", "--host", db1.store)
+	want("(cluster)  viewer", "user", "grant", "app", "--role", "viewer", "--host", db1.store)
+	want(addrs[1], "status", "--host", addrs[0], "--certs", app)
+	want("watches=10", "user", "limit", "app", "--watches", "10", "--host", db2.store)
+	want("streams=99 watches=10", "user", "limit", "app", "--streams", "99", "--host", db1.store)
 	want("signs from now on", "ca", "rotate", "--host", db2.store) // the clients below know only the first CA
 	useCertificate(t, app, addrs)
 	moved := filepath.Join(t.TempDir(), "moved app")
