@@ -248,8 +248,8 @@ func (s *session) refusals() {
 	s.want("a lease that is not there", err, rpctypes.ErrLeaseNotFound)
 	_, err = s.cl.Put(s.ctx, s.key("big"), strings.Repeat("x", 1536*1024+1))
 	s.want("a request too large", err, rpctypes.ErrRequestTooLarge)
-	_, err = s.cl.UserAdd(s.ctx, "somebody", "secret")
-	s.want("what is not there yet", grpcstatus.Code(unwrap(err)), codes.Unimplemented)
+	_, err = s.cl.MemberRemove(s.ctx, 99)
+	s.want("a call that Cairn does not have", grpcstatus.Code(unwrap(err)), codes.Unimplemented)
 }
 
 func unwrap(err error) error {
