@@ -233,7 +233,11 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 			if needs == auth.Public {
 				refusal = http.StatusOK
 			}
-			if code, body := request(cfg, "", http.MethodGet, path); code != refusal {
+			code, body := request(cfg, "", http.MethodGet, path)
+			if code == http.StatusNotFound { // admitted, but there is no such document
+				code = http.StatusOK
+			}
+			if code != refusal {
 				t.Errorf("GET %s: got %d %.100s, want %d", path, code, body, refusal)
 			}
 		}
