@@ -20,6 +20,8 @@ var (
 	VersionFirst = Version{0, 1}
 	// VersionRollouts allows documents and rollouts. An older leader of `sys` would end a rollout as an unknown operation.
 	VersionRollouts = Version{0, 2}
+	// VersionSecurity allows users, roles and certificates. An older node would ignore them, and serve every caller.
+	VersionSecurity = Version{0, 2}
 )
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)
@@ -48,6 +50,17 @@ func (v Version) String() string { return fmt.Sprintf("%d.%d", v.Major, v.Minor)
 // Less reports whether v is older than w.
 func (v Version) Less(w Version) bool {
 	return cmp.Or(cmp.Compare(v.Major, w.Major), cmp.Compare(v.Minor, w.Minor)) < 0
+}
+
+// Require returns a *Refused unless a cluster of version v has reached a gate.
+func (v Version) Require(gate Version) error {
+	if v.Less(gate) {
+		return &Refused{
+			For: RefusedState, Reason: fmt.Sprintf("this needs cluster version %s, and the cluster has %s", gate, v),
+			Instead: "upgrade all nodes, then run cairn upgrade finalize",
+		}
+	}
+	return nil
 }
 
 // Admit returns an error unless a release may run in a cluster of version v: it must have that version or the next one.

@@ -8,12 +8,7 @@ import (
 )
 
 // Require returns a *base.Refused unless the cluster version has reached a gate.
-func (s *State) Require(gate base.Version) error {
-	if s.Version.Less(gate) {
-		return refuse(fmt.Sprintf("this needs cluster version %s, and the cluster has %s", gate, s.Version), "upgrade all nodes, then run cairn upgrade finalize")
-	}
-	return nil
-}
+func (s *State) Require(gate base.Version) error { return s.Version.Require(gate) }
 
 // Finalize returns the version that all members run. It goes by their records, so nodes that are down count with the binary that they announced last. Store
 // the result like a Change. Errors are *base.Refused.

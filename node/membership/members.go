@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -36,7 +37,9 @@ type Config struct {
 	OnServing func(bool)
 	OnFinal   func(error)
 	Database  Database
-	Logger    *slog.Logger
+	// Dial connects to members, and DialJoiner also to nodes that ask to join.
+	Dial, DialJoiner Dialer
+	Logger           *slog.Logger
 }
 
 // Database adds the load of the database's shards to that of the node. shards.Shards implements it.
@@ -96,7 +99,9 @@ func New(cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt
 	m.gauges = NewGauges(GaugesConfig{Node: d.Node(), Store: s, Engine: d.Engine, Puts: s.Writes(), StoreDir: cfg.StoreDir})
 	m.fence = NewFence(FenceConfig{Node: d.Node(), Epoch: d.Identity().Epoch, Host: m, Logger: cfg.Logger})
 	var err error
-	m.registrar, err = NewRegistrar(RegistrarConfig{Cluster: rt, Identity: d.Identity, Version: cfg.Version, UnixMicros: cfg.UnixMicros, Logger: cfg.Logger})
+	m.registrar, err = NewRegistrar(RegistrarConfig{
+		Cluster: rt, Identity: d.Identity, Version: cfg.Version, Dial: cfg.DialJoiner, UnixMicros: cfg.UnixMicros, Logger: cfg.Logger,
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -184,13 +189,13 @@ func (m *Members) readRecords() error {
 	defer cancel()
 	records, err := systable.Nodes(ctx, systable.Serializable(m.router))
 	if err == nil {
-		m.learnRecords(records...)
+		m.LearnRecords(records...)
 	}
 	return err
 }
 
-// learnRecords merges records of `sys`, possibly including this node's own.
-func (m *Members) learnRecords(records ...*metapb.NodeRecord) {
+// LearnRecords merges records of `sys`, possibly including this node's own.
+func (m *Members) LearnRecords(records ...*metapb.NodeRecord) {
 	m.Learn(records...)
 	for _, r := range records {
 		m.fence.Learn(r)
@@ -206,6 +211,18 @@ func (m *Members) AwaitService(ctx context.Context) error { return m.fence.Await
 // Health returns the last report of the leader of `sys` about all nodes, the node that sent it, and its age. by is 0 before the first report.
 func (m *Members) Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration) {
 	return m.monitor.Health()
+}
+
+// Down reports whether the cluster suspects that another node has failed, as far as this node knows.
+func (m *Members) Down(id base.NodeID) bool {
+	if id == m.disk.Node() {
+		return false
+	}
+	if state := m.Record(id).GetState(); state == metapb.NodeState_NODE_STATE_SUSPECT || state == metapb.NodeState_NODE_STATE_FAILED {
+		return true
+	}
+	health, _, _ := m.Health() // a node that is leaving keeps its state
+	return slices.ContainsFunc(health, func(h *metapb.NodeHealth) bool { return base.NodeID(h.NodeId) == id && h.SuspectedMicros > 0 })
 }
 
 // Load returns the load of this node as last reported, or nil before its first heartbeat.
@@ -300,7 +317,7 @@ func (m *Members) NodeStatus(ctx context.Context, node base.NodeID, ranges bool)
 	if !ok {
 		return nil, fmt.Errorf("the address of %s is unknown", node)
 	}
-	conn, err := Dial(address)
+	conn, err := m.cfg.Dial(address)
 	if err != nil {
 		return nil, err
 	}
@@ -346,7 +363,7 @@ func (m *Members) Epoch() uint64 { return m.fence.Epoch() }
 func (m *Members) OnHeartbeat(own *metapb.NodeRecord, alarms []*pb.AlarmMember) {
 	m.SetAlarms(alarms)
 	if own != nil {
-		m.learnRecords(own)
+		m.LearnRecords(own)
 	}
 }
 

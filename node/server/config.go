@@ -14,10 +14,14 @@ import (
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/caller"
 )
 
-// SetConfig stores a new version of a document.
+// SetConfig stores a new version of a document. The name of a certificate replaces the author that the request claims.
 func (s *clusterService) SetConfig(ctx context.Context, req *clusterpb.SetConfigRequest) (*clusterpb.SetConfigResponse, error) {
+	if c := caller.FromContext(ctx); c.Kind == caller.User {
+		req.Author = c.Name
+	}
 	return s.cfg.node().Operations.SetConfig(ctx, req)
 }
 

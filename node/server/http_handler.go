@@ -3,7 +3,9 @@ package server
 import (
 	"encoding/json"
 	"errors"
+	"iter"
 	"log/slog"
+	"maps"
 	"net/http"
 	"strings"
 	"sync/atomic"
@@ -11,11 +13,16 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/caller"
+	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/raftgroup"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/version"
 )
+
+// gatewayRoute is the route of the JSON gateway. Each request becomes a call, which needs its own permission.
+const gatewayRoute = "/v3/"
 
 // HTTPConfig configures an HTTPHandler.
 type HTTPConfig struct {
@@ -35,12 +42,15 @@ type HTTPConfig struct {
 	Keyspace func(port int) string
 	// Metrics serves /metrics.
 	Metrics http.Handler
-	Logger  *slog.Logger
+	// Authorize returns a handler that refuses callers without the permission.
+	Authorize func(route string, needs auth.Permissions, next http.Handler) http.Handler
+	Logger    *slog.Logger
 }
 
 // Validate returns an error if a field is missing.
 func (c *HTTPConfig) Validate() error {
-	if c.Conn == nil || c.Version == "" || c.Member == nil || c.Live == nil || c.HasLeader == nil || c.Alarms == nil || c.Keyspace == nil || c.Metrics == nil || c.Logger == nil {
+	if c.Conn == nil || c.Version == "" || c.Member == nil || c.Live == nil || c.HasLeader == nil || c.Alarms == nil || c.Keyspace == nil || c.Metrics == nil ||
+		c.Authorize == nil || c.Logger == nil {
 		return errors.New("HTTP handler: incomplete configuration")
 	}
 	return nil
@@ -52,6 +62,7 @@ func (c *HTTPConfig) Validate() error {
 // apply: admission, the choice of the keyspace, and time limits.
 type HTTPHandler struct {
 	http.Handler
+	routes                map[string]auth.Permissions
 	healthy, unhealthy    atomic.Uint64
 	leader, leaderChanges atomic.Uint64 // of the default keyspace's first range
 }
@@ -69,8 +80,8 @@ func (h *HTTPHandler) OnReplicaChanged(c raftgroup.StateChange) {
 // LeaderChanges returns how often the leader of the default keyspace's first range has changed, as far as this node observed.
 func (h *HTTPHandler) LeaderChanges() uint64 { return h.leaderChanges.Load() }
 
-// NewHTTPHandler returns an HTTPHandler. It rejects requests that a browser sends for pages of other origins: there is no authentication to stop them, and the
-// browser may reach nodes that the page's server cannot. Programs send no origin and are not affected.
+// NewHTTPHandler returns an HTTPHandler. It rejects requests that a browser sends for pages of other origins: the browser would add its user's certificate, and
+// may reach nodes that the page's server cannot. Programs send no origin and are not affected.
 func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -79,23 +90,39 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	if err != nil {
 		return nil, err
 	}
-	h := &HTTPHandler{}
+	h := &HTTPHandler{routes: make(map[string]auth.Permissions)}
 	mux := http.NewServeMux()
-	mux.Handle("/v3/", overWebSocket(gateway))
-	mux.HandleFunc("/version", get(cfg.version))
-	mux.HandleFunc("GET /config/{name}", cfg.config)
-	mux.Handle("/metrics", cfg.Metrics)
+	handle := func(route string, needs auth.Permissions, next http.Handler) {
+		h.routes[route] = needs
+		mux.Handle(route, cfg.Authorize(route, needs, next))
+	}
+	handle(gatewayRoute, auth.User, overWebSocket(gateway))
+	handle("/v3/auth/authenticate", auth.Public, gateway)
+	handle("/version", auth.Public, get(cfg.version))
+	handle("/metrics", auth.Viewer, cfg.Metrics)
+	handle("GET /config/{name}", auth.Viewer, http.HandlerFunc(cfg.config))
 	k := &checker{cfg: &cfg}
-	mux.HandleFunc("/health", get(h.health(k)))
-	k.install(mux, "livez", k.livez())
-	k.install(mux, "readyz", k.readyz())
+	probe := func(route string, f http.HandlerFunc) { handle(route, auth.Public, asAdmin(get(f))) }
+	probe("/health", h.health(k))
+	k.install(probe, "livez", k.livez())
+	k.install(probe, "readyz", k.readyz())
 	h.Handler = http.NewCrossOriginProtection().Handler(legacyPaths(mux))
 	return h, nil
 }
 
+// Routes returns the patterns that the handler serves, with their permissions.
+func (h *HTTPHandler) Routes() iter.Seq2[string, auth.Permissions] { return maps.All(h.routes) }
+
 // HealthChecks returns how often /health answered healthy and unhealthy.
 func (h *HTTPHandler) HealthChecks() (healthy, unhealthy uint64) {
 	return h.healthy.Load(), h.unhealthy.Load()
+}
+
+// asAdmin lets a health check make calls for which its caller has no permission. It reveals only whether they succeed.
+func asAdmin(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		next.ServeHTTP(w, r.WithContext(caller.NewContext(r.Context(), caller.Caller{Kind: caller.LocalAdmin})))
+	})
 }
 
 // legacyPaths serves the paths that clients of etcd 3.3 use.

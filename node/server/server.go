@@ -21,12 +21,14 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/ops"
 	"github.com/cairndb/cairn/transport"
@@ -36,7 +38,10 @@ import (
 type Config struct {
 	Bootstrap Bootstrap
 	Dial      membership.Dialer // connects to other nodes for the cluster status
+	Acceptor  Acceptor          // nil: all callers are insecure
 	Logger    *slog.Logger
+	// Guard admits calls. Default: one that knows no users.
+	Guard *auth.Guard
 	// Bound maps listener ports to the keyspace of clients that name none.
 	Bound map[int]string
 
@@ -44,6 +49,7 @@ type Config struct {
 	MaxTxnOps       int           // of a transaction
 	RequestTimeout  time.Duration // limits every client request
 	StatusTimeout   time.Duration // of a node's response to a status request
+	ConnectionAge   time.Duration // after which a client is asked to reconnect; 0: never
 }
 
 // EnsureDefaults sets fields that are zero.
@@ -53,6 +59,9 @@ func (c *Config) EnsureDefaults() {
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
+	}
+	if c.Guard == nil {
+		c.Guard = auth.NewGuard(c.Logger, func() int64 { return time.Now().UnixMicro() })
 	}
 	c.MaxRequestBytes = cmp.Or(c.MaxRequestBytes, eval.MaxRequestBytes)
 	c.MaxTxnOps = cmp.Or(c.MaxTxnOps, eval.MaxTxnOps)
@@ -81,9 +90,12 @@ type Server struct {
 	late   map[string]*lateService // by name
 	calls  *calls
 	counts counts
+	// methods returns the permissions by full method name. It is first called by Serve, when all services are registered.
+	methods func() (map[string]*auth.Method, error)
 
 	traffic traffic
 	web     web
+	door    doorway
 	streams sync.WaitGroup // handlers of streams that have no natural end
 	ending  chan struct{}  // closed to end those streams
 	once    sync.Once
@@ -101,12 +113,15 @@ func NewServer(cfg Config) (*Server, error) {
 		return nil, fmt.Errorf("server: %w", err)
 	}
 	s := &Server{cfg: &services{Config: cfg, provided: make(chan struct{})}, late: make(map[string]*lateService), health: health.NewServer(), calls: newCalls(),
-		ending: make(chan struct{})}
+		ending: make(chan struct{}), door: newDoorway(cfg.Acceptor)}
+	s.methods = sync.OnceValues(s.declareMethods)
 	s.plans.New = func() any { return newPlan(&s.last) }
 	// A frame between nodes may be larger than a client's request. The handler limits the latter, so that the client gets etcd's error.
 	maxRecv := max(cfg.MaxRequestBytes, base.MaxFrameBytes) + transport.RequestOverheadBytes
 	// gRPC's stream workers (2, 16, 64 of them) made no difference in BenchmarkPut with 256 clients, so they are off.
 	s.Server = grpc.NewServer(
+		grpc.Creds(s.door),
+		grpc.MaxHeaderListSize(httpHeaderBytes),
 		grpc.MaxRecvMsgSize(maxRecv),
 		grpc.WaitForHandlers(true), // no handler uses the node after a stop
 		grpc.MaxConcurrentStreams(serverStreams),
@@ -115,8 +130,9 @@ func NewServer(cfg Config) (*Server, error) {
 		grpc.InitialWindowSize(base.ServerWindowBytes),
 		grpc.InitialConnWindowSize(base.ServerWindowBytes),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: clientKeepAliveMin}),
-		grpc.KeepaliveParams(keepalive.ServerParameters{Time: clientKeepAliveEvery, Timeout: clientKeepAliveWait}),
+		grpc.KeepaliveParams(keepalive.ServerParameters{Time: clientKeepAliveEvery, Timeout: clientKeepAliveWait, MaxConnectionAge: cfg.ConnectionAge}),
 		grpc.ForceServerCodecV2(newCodec(&s.traffic)),
+		grpc.InTapHandle(s.receive),
 		grpc.UnaryInterceptor(s.unary),
 		grpc.StreamInterceptor(s.stream),
 	)
@@ -136,6 +152,7 @@ func (s *Server) register() {
 	lockpb.RegisterLockServer(s.Server, &lockService{queueService: queues})
 	electionpb.RegisterElectionServer(s.Server, &electionService{queueService: queues})
 	clusterpb.RegisterClusterServer(s.Server, &clusterService{cfg: s.cfg})
+	accesspb.RegisterUsersServer(s.Server, &usersService{cfg: s.cfg})
 	recoverypb.RegisterRecoveryServer(s.Server, &recoveryService{cfg: s.cfg, streams: &s.streams})
 	healthpb.RegisterHealthServer(s.Server, s.health)
 	reflection.Register(s.Server)
@@ -156,7 +173,7 @@ func (s *Server) Status(ctx context.Context) *clusterpb.StatusResponse {
 func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTPHandler, err error) {
 	err = s.AlsoHTTP(func(conn *grpc.ClientConn) (http.Handler, error) {
 		h, err = NewHTTPHandler(HTTPConfig{
-			Conn: conn, Version: EtcdVersion, Live: live, Metrics: metrics, Logger: s.cfg.Logger,
+			Conn: conn, Version: EtcdVersion, Live: live, Metrics: metrics, Authorize: s.authorizeHTTP, Logger: s.cfg.Logger,
 			Member:    func() bool { return s.cfg.Identity().ClusterID != 0 },
 			HasLeader: func() bool { return s.cfg.hasLeader(base.KeyspaceDefault, nil) },
 			Alarms: func() []*pb.AlarmMember {

@@ -65,3 +65,12 @@ func DeletedDocumentCounter(name string) []byte { return []byte("counter/config/
 
 // ClusterVersionKey returns the key of the finalized version, which base.ClusterVersion decodes.
 func ClusterVersionKey() []byte { return []byte("cluster/version") }
+
+// RequireVersion returns a *base.Refused unless the cluster has reached a version gate. The version never decreases, so the result stays valid.
+func RequireVersion(ctx context.Context, r Reader, gate base.Version) error {
+	kv, err := Get(ctx, r, ClusterVersionKey())
+	if err != nil {
+		return err
+	}
+	return base.ClusterVersion(string(kv.Value)).Require(gate)
+}
