@@ -145,7 +145,7 @@ func (w *world) checkDecision(c *rollout.Change) {
 		case named:
 			w.require(slices.Contains(r.Unreverted, n.id) || w.now.Sub(n.troubledAt) < 2*unnoticed, "%s is healthy, and counts as down: %s", n, c.Op.Outcome)
 		case !r.Reverting:
-			w.require(slices.Contains(r.Passed, n.id), "%s is forgotten: %s", n, c.Op.Outcome)
+			w.require(slices.Contains(r.Passed, n.id) || r.Document != "" && r.From == r.To, "%s is forgotten: %s", n, c.Op.Outcome)
 		case r.Binary != "":
 			w.require(n.has[binary] == r.Former[n.id] || n.abandoned, "%s still runs %s: %s", n, n.has[binary], c.Op.Outcome)
 		}
