@@ -113,9 +113,9 @@ func TestCallFollowsLeaderChange(t *testing.T) {
 			follower = c.Nodes[id]
 		}
 	}
-	c.Until("the leader answers the follower", func() bool {
+	c.Until("the follower knows the leader, and gets answers from it", func() bool {
 		answers, _ := follower.Store.Answers(leader.ID)
-		return answers
+		return answers && follower.Where(sharded, nil).Leader == leader.ID
 	})
 	var (
 		calls    []base.NodeID
