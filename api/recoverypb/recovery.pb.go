@@ -27,7 +27,9 @@ const (
 )
 
 type SurveyRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If set, the node relays the survey of the member at this HOST:PORT. A local admin has no certificate, and cannot get one without a quorum.
+	Address       string `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -60,6 +62,13 @@ func (x *SurveyRequest) ProtoReflect() protoreflect.Message {
 // Deprecated: Use SurveyRequest.ProtoReflect.Descriptor instead.
 func (*SurveyRequest) Descriptor() ([]byte, []int) {
 	return file_api_recoverypb_recovery_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *SurveyRequest) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
 }
 
 type SurveyResponse struct {
@@ -525,8 +534,9 @@ var File_api_recoverypb_recovery_proto protoreflect.FileDescriptor
 
 const file_api_recoverypb_recovery_proto_rawDesc = "" +
 	"\n" +
-	"\x1dapi/recoverypb/recovery.proto\x12\x11cairn.recovery.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x15api/metapb/meta.proto\"\x0f\n" +
-	"\rSurveyRequest\"?\n" +
+	"\x1dapi/recoverypb/recovery.proto\x12\x11cairn.recovery.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x15api/metapb/meta.proto\")\n" +
+	"\rSurveyRequest\x12\x18\n" +
+	"\aaddress\x18\x01 \x01(\tR\aaddress\"?\n" +
 	"\x0eSurveyResponse\x12-\n" +
 	"\x04part\x18\x01 \x01(\v2\x19.cairn.recovery.v1.SurveyR\x04part\"\xbf\x02\n" +
 	"\x06Survey\x12\x1d\n" +

@@ -30,7 +30,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Recovery reads only this node's store, so it works without a quorum.
+// Recovery reads only the stores of single nodes, so it works without a quorum.
 type RecoveryClient interface {
 	// Survey lists the replicas in the store.
 	Survey(ctx context.Context, in *SurveyRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SurveyResponse], error)
@@ -88,7 +88,7 @@ type Recovery_SnapshotClient = grpc.ServerStreamingClient[SnapshotResponse]
 // All implementations must embed UnimplementedRecoveryServer
 // for forward compatibility.
 //
-// Recovery reads only this node's store, so it works without a quorum.
+// Recovery reads only the stores of single nodes, so it works without a quorum.
 type RecoveryServer interface {
 	// Survey lists the replicas in the store.
 	Survey(*SurveyRequest, grpc.ServerStreamingServer[SurveyResponse]) error

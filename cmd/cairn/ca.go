@@ -170,9 +170,22 @@ node's machine: your own certificate ends, too.`,
 			return err
 		}
 		behind, note := out.nodesBehind(resp.Nodes)
-		return out.value(map[string]any{"authority": resp.Authority, "nodes_behind": behind}, "CA %d signs from now on\n%s", resp.Authority, note)
+		next := "next: give each client new files with cairn cert create"
+		if !*now {
+			next += ", before " + previousTrustedUntil(ctx, cl)
+		}
+		return out.value(map[string]any{"authority": resp.Authority, "nodes_behind": behind}, "CA %d signs from now on\n%s%s\n", resp.Authority, note, next)
 	})
 	return c
+}
+
+// previousTrustedUntil returns when the CA before the newest one ends, or else where to look that up.
+func previousTrustedUntil(ctx context.Context, cl trustpb.TrustClient) string {
+	resp, err := cl.GetAuthority(ctx, &trustpb.GetAuthorityRequest{})
+	if err != nil || len(resp.Authorities) < 2 {
+		return "the date in cairn ca status"
+	}
+	return expiry(resp.Authorities[len(resp.Authorities)-2].NeededUntilUnixMicros)
 }
 
 // nodesBehind returns the nodes that have not confirmed a change, and a line about each.

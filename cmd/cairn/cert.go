@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
+	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/node/pki"
@@ -53,6 +54,10 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
 		record, err := issueCertificate(ctx, conn, args[0], *dir, *ttl)
 		if err != nil {
 			return err
+		}
+		hasRole := func(u *accesspb.UserInfo) bool { return u.Name == args[0] && len(u.Roles) > 0 }
+		if noUser(ctx, accesspb.NewUsersClient(conn), hasRole) {
+			fmt.Fprintf(e.err, "warning: user %s has no role: give it one with cairn user grant %[1]s --role ROLE\n", args[0])
 		}
 		return out.certificates([]*trustpb.CertificateRecord{record})
 	})

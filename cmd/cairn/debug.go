@@ -20,7 +20,7 @@ func newDebugMetrics(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "metrics",
 		Short: "Show a node's counters since it started",
-		Example: `  cairn debug metrics --host 10.0.0.2:7400
+		Example: `  cairn debug metrics --host 10.0.0.2:7400 --certs alice
   cairn debug metrics -o json | jq .syncs`,
 		Args: cobra.NoArgs,
 	}

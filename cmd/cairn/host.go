@@ -58,10 +58,24 @@ func addHost(c *cobra.Command, e env) *hostFlag {
 
 func defaultHost(e env) *hostFlag {
 	h := &hostFlag{address: cmp.Or(e.getenv(hostEnv), defaultAddress), certs: e.getenv(certsEnv)}
-	if _, err := os.Stat(filepath.Join(usualStore, node.AdminSocket)); err == nil && e.getenv(hostEnv) == "" {
+	if hasLocalNode() && e.getenv(hostEnv) == "" {
 		h.address = usualStore
 	}
 	return h
+}
+
+// hasLocalNode reports whether this Unix user can see the admin socket in usualStore.
+func hasLocalNode() bool {
+	_, err := os.Stat(filepath.Join(usualStore, node.AdminSocket))
+	return err == nil
+}
+
+// orLocalAdmin returns the end of a remedy that needs an admin, if the caller can be one on this machine.
+func (h *hostFlag) orLocalAdmin() string {
+	if h.isStore() || !hasLocalNode() {
+		return ""
+	}
+	return "; to be admin on this machine, give --host " + usualStore
 }
 
 // at returns the flag for another node, with the same certificates.
@@ -173,6 +187,8 @@ func (h *hostFlag) explain(what string, err error) error {
 			what, h.address, status.Convert(membership.Unreachable(context.Background(), h.address, unreachable.error)).Message())
 	case codes.DeadlineExceeded:
 		return fmt.Errorf("%s: the request to the node at %s timed out: try again, or try another node with --host", what, h.address)
+	case codes.PermissionDenied:
+		return fmt.Errorf("%s: %s%s", what, s.Message(), h.orLocalAdmin())
 	case codes.Unimplemented:
 		return fmt.Errorf("%s: the server at %s does not support this request: check that --host is a Cairn node, and its version", what, h.address)
 	}
@@ -199,12 +215,12 @@ func (h *hostFlag) tlsProblem() string {
 	var op *net.OpError
 	switch {
 	case h.certs == "" && err == nil:
-		return "requires TLS: give --certs DIR, or on the node's machine its store directory as --host"
+		return "requires TLS: give --certs DIR, or on the node's machine its store directory as --host, and run as root or the node's user"
 	case h.certs == "":
 	case errors.As(err, &unverified):
 		return fmt.Sprintf("cannot be verified with the files in %s: %v: use its advertised address, and the %s of its cluster", h.certs, unverified.Err, client.CAFile)
 	case errors.As(err, &op) && op.Op == "remote error":
-		return fmt.Sprintf("refuses the certificate in %s (%v): get a new one with cairn cert create", h.certs, op.Err)
+		return fmt.Sprintf("refuses the certificate in %s (%v): get a new one with cairn cert create%s", h.certs, op.Err, h.orLocalAdmin())
 	case errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET):
 		return "does not accept TLS: omit --certs, and unset $" + certsEnv
 	}

@@ -52,12 +52,13 @@ func newRecoverPlan(e env) *cobra.Command {
 		Long: `Plan a recovery, and write the plan to FILE. This does not change the cluster.
 
 The plan needs data from every node that is not lost. The command queries the node at --host and all nodes that this one knows. For stopped
-nodes, give their stores on this machine with --store; a node at --host is then optional.
+nodes, give their stores on this machine with --store; a node at --host is then optional. In a secure cluster, run the command on the machine
+of a running survivor, with its store as --host: that needs no certificate.
 
 For each range without a quorum, the plan names the node whose replica the range continues with (RECOVER ON), and the time of the last write in
 that replica. Later writes may be lost.`,
-		Example: `  cairn recover plan plan.json --lost n2,n3 --host 10.0.0.1:7400
-  cairn recover plan plan.json --lost n2,n3 --store /var/lib/cairn`,
+		Example: `  cairn recover plan plan.json --lost n2,n3 --host /var/lib/cairn    # the node is running
+  cairn recover plan plan.json --lost n2,n3 --store /var/lib/cairn   # the node is stopped`,
 		Args: cobra.ExactArgs(1),
 	}
 	host := addHost(c, e)
@@ -81,9 +82,10 @@ that replica. Later writes may be lost.`,
 			s.surveys = append(s.surveys, survey)
 		}
 		if len(*stores) == 0 || c.Flags().Changed("host") {
-			if err := s.survey(c.Context(), host); err != nil {
+			if err := s.survey(c.Context(), host, ""); err != nil {
 				return host.explain("recover plan", err)
 			}
+			s.relayed = host.isStore()
 		}
 		out.nodes = s.names()
 		if s.lost, err = out.nodes.parseAll(*lost); err != nil {
@@ -107,10 +109,11 @@ type surveyor struct {
 	lost    []uint64
 	surveys []*recoverypb.Survey
 	failed  map[uint64]error // why a node could not be surveyed
+	relayed bool             // the node at --host asks the others
 }
 
-// survey adds the survey of the node at an address.
-func (s *surveyor) survey(ctx context.Context, host *hostFlag) error {
+// survey adds the survey of the node at host, or of the one that it reaches at address if that is not empty.
+func (s *surveyor) survey(ctx context.Context, host *hostFlag, address string) error {
 	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
 	conn, err := host.dial()
@@ -118,7 +121,7 @@ func (s *surveyor) survey(ctx context.Context, host *hostFlag) error {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
-	stream, err := recoverypb.NewRecoveryClient(conn).Survey(ctx, &recoverypb.SurveyRequest{})
+	stream, err := recoverypb.NewRecoveryClient(conn).Survey(ctx, &recoverypb.SurveyRequest{Address: address})
 	result := &recoverypb.Survey{}
 	for err == nil {
 		var resp *recoverypb.SurveyResponse
@@ -155,12 +158,27 @@ func (s *surveyor) surveyKnown(ctx context.Context, host *hostFlag) {
 			if _, tried := s.failed[n.NodeId]; tried || liveness.IsFinal(n.State) || s.has(n.NodeId) || slices.Contains(s.lost, n.NodeId) {
 				continue
 			}
-			if err := s.survey(ctx, host.at(n.Address)); err != nil {
+			if err := s.surveyOther(ctx, host, n.Address); err != nil {
 				cause := status.Convert(membership.Unreachable(ctx, n.Address, err)).Message()
 				s.failed[n.NodeId] = fmt.Errorf("n%d at %s: %s", n.NodeId, n.Address, cause)
 			}
 		}
 	}
+}
+
+// surveyOther adds the survey of a node other than the one at --host.
+func (s *surveyor) surveyOther(ctx context.Context, host *hostFlag, address string) error {
+	if s.relayed {
+		return s.survey(ctx, host, address)
+	}
+	other := host.at(address)
+	err := s.survey(ctx, other, "")
+	if err != nil {
+		if problem := other.tlsProblem(); problem != "" {
+			return fmt.Errorf("the node is running, so it is not lost, but it %s", problem)
+		}
+	}
+	return err
 }
 
 func (s *surveyor) plan() (*recoverypb.Plan, error) {

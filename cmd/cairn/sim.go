@@ -43,7 +43,7 @@ code is 1 if an expectation is not met.`,
 		Example: `  cairn sim --example lose-a-node > scenario.txt
   cairn sim scenario.txt --svg result.svg
   cairn sim scenario.txt --seed 7 -o json | jq .total
-  echo 'at 1m fail zone=b' | cairn sim --from-cluster --host 10.0.0.1:7400 -`,
+  echo 'at 1m fail zone=b' | cairn sim --from-cluster -`,
 		Args: cobra.MaximumNArgs(1),
 	}
 	f := simFlags{host: addHost(c, e)}

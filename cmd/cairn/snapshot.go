@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/recoverypb"
@@ -41,8 +42,8 @@ disk. etcdctl snapshot save writes the same format. A snapshot does not contain 
 
 If ranges have no quorum, you can still save the replicas of one node: with --local those of the node at --host, or with --store those of a
 stopped node. Such a snapshot may lack the newest writes. It records how current each replica was.`,
-		Example: `  cairn snapshot save /backup/monday.snap --host 10.0.0.1:7400
-  cairn snapshot save /backup/n1.snap --local --host 10.0.0.1:7400
+		Example: `  cairn snapshot save /backup/monday.snap
+  cairn snapshot save /backup/n1.snap --local --host /var/lib/cairn
   cairn snapshot save /backup/n1.snap --store /var/lib/cairn`,
 		Args: cobra.ExactArgs(1),
 	}
@@ -157,6 +158,9 @@ func (h *hostFlag) receive(w io.Writer, stream grpc.ClientStream, err error, nex
 	if errors.Is(err, io.EOF) {
 		return nil
 	}
+	if errors.Is(err, rpctypes.ErrGRPCPermissionDenied) { // etcd's error does not name the role
+		return fmt.Errorf("snapshot save: permission denied: a snapshot needs the role admin%s", h.orLocalAdmin())
+	}
 	return h.explain("snapshot save", streamError(stream, err))
 }
 
@@ -189,9 +193,10 @@ func newSnapshotRestore(e env) *cobra.Command {
 		Long: `Create the store of a new cluster's first node from a snapshot. Start this node with the new store, and without cairn init. Then start other
 nodes with empty stores and --join; they get replicas automatically.
 
-The new cluster is independent of the old one. Do not let the same clients use both.`,
+The new cluster is independent of the old one. Do not let the same clients use both. A snapshot holds no users, roles, passwords or
+configuration documents: create them again.`,
 		Example: `  cairn snapshot restore /backup/monday.snap --store /var/lib/cairn
-  cairn start --store /var/lib/cairn --listen 10.0.0.1:7400`,
+  cairn start --store /var/lib/cairn --advertise 10.0.0.1:7400`,
 		Args: cobra.ExactArgs(1),
 	}
 	cfg := maintenance.RestoreConfig{}
@@ -218,7 +223,7 @@ The new cluster is independent of the old one. Do not let the same clients use b
 		}
 		keyspaces := len(restored.File.Keyspaces)
 		return out.value(map[string]any{"store": cfg.Dir, "cluster_id": fmt.Sprintf("%x", restored.ClusterID), "keyspaces": keyspaces},
-			"restored %s into new cluster %x: start its first node with cairn start --store %s\n",
+			"restored %s into new cluster %x: start its first node with cairn start --store %s --advertise HOST:PORT\n",
 			plural(keyspaces, "keyspace", "keyspaces"), restored.ClusterID, cfg.Dir)
 	}
 	return c

@@ -333,9 +333,6 @@ func runNode(ctx context.Context, e env, cfg node.Config, p *process, pprofAddre
 		return err
 	}
 	cfg.Logger.Info("node started", "address", cfg.Advertise, "store", cfg.StoreDir, "version", version)
-	if len(cfg.Join) == 0 && cfg.BootstrapExpect == 0 {
-		cfg.Logger.Info("no --join: if this node does not belong to a cluster yet, create one with cairn init", "host", cfg.Advertise)
-	}
 	ready := n.Ready()
 	var proven <-chan time.Time
 	for {

@@ -35,7 +35,7 @@ func newStatus(e env) *cobra.Command {
   REPLICAS   NODE:INDEX, where INDEX is the last log entry that the replica has applied; ?: the node did not respond
              (learner), (incoming), (outgoing): the replica is being added or removed`,
 		Example: `  cairn status
-  cairn status --ranges --host 10.0.0.2:7400
+  cairn status --ranges --host 10.0.0.2:7400 --certs alice
   cairn status --ranges -o json | jq '.ranges[].leader.node'`,
 		Args: cobra.NoArgs,
 	}

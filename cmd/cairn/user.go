@@ -104,10 +104,20 @@ func newUserGrant(e env) *cobra.Command {
 	}
 	role, keyspace := addRoleFlags(c, e)
 	runWithUsers(c, e, func(ctx context.Context, cl accesspb.UsersClient, user string) error {
+		isNew := noUser(ctx, cl, func(u *accesspb.UserInfo) bool { return u.Name == user })
 		_, err := cl.GrantRole(ctx, &accesspb.GrantRoleRequest{User: user, Role: *role, Keyspace: *keyspace})
+		if err == nil && isNew {
+			fmt.Fprintf(e.err, "created user %s; if it needs a certificate, run cairn cert create %[1]s --out DIR\n", user)
+		}
 		return err
 	})
 	return c
+}
+
+// noUser reports whether no user matches. It is for notices, so it returns false if the users cannot be listed.
+func noUser(ctx context.Context, cl accesspb.UsersClient, match func(*accesspb.UserInfo) bool) bool {
+	resp, err := cl.ListUsers(ctx, &accesspb.ListUsersRequest{})
+	return err == nil && !slices.ContainsFunc(resp.Users, match)
 }
 
 func newUserRevoke(e env) *cobra.Command {

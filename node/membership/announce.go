@@ -7,6 +7,7 @@ import (
 	"fmt"
 	mrand "math/rand/v2"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -90,6 +91,14 @@ func (j *Joiner) findMembers(ctx context.Context) (found []string, err error) {
 			return nil, refusal
 		}
 		j.cfg.Logger.Warn("a name of --join resolves to another cluster", "reason", refusal)
+	}
+	// A secure node of another cluster does not tell its identity, so it looks like one that has not joined yet.
+	if j.wasMember && len(found) == 0 && len(seen.rejected) > 0 {
+		j.warnRejected.Do(func() {
+			j.cfg.Logger.Warn("the nodes of --join are not in this store's cluster: they belong to another one, or have not joined yet",
+				"cluster", fmt.Sprintf("%x", id.ClusterId), "reason", strings.Join(seen.rejected, ", "),
+				"remedy", "if this store was created by mistake, stop the node, and start it with an empty store directory")
+		})
 	}
 	return found, nil
 }

@@ -25,7 +25,8 @@ type peer struct {
 type survey struct {
 	members     []*peer  // members of a cluster, all of the same one unless conflict is set
 	waiting     []*peer  // members of no cluster, ordered by advertised address; without this node
-	unreachable []string // "address: reason" of each failed probe
+	unreachable []string // "address: reason" of each failed probe that is not in rejected
+	rejected    []string // "address: reason" of each node that answered, but shares neither a cluster nor a token with this one
 	self        int      // number of addresses that lead to this node
 	conflict    string   // why no cluster can be chosen at the moment, for example because names resolve to two of them
 }
@@ -61,7 +62,7 @@ func (j *Joiner) probeAll(ctx context.Context, own uint64) (*survey, error) {
 	s := &survey{unreachable: unreachable}
 	for i, p := range places {
 		if err := answers[i].err; err != nil {
-			s.unreachable = append(s.unreachable, fmt.Sprintf("%s: %v", p.address, err))
+			s.addFailure(p.address, err)
 			continue
 		}
 		if err := j.classify(s, &peer{place: p, id: answers[i].id}); err != nil {
@@ -108,12 +109,37 @@ func (j *Joiner) classify(s *survey, p *peer) error {
 	return nil
 }
 
-// describe appends the failed probes to what, for the log.
-func (s *survey) describe(what string) string {
-	if len(s.unreachable) == 0 {
-		return what
+// The beginnings of the errors of package trust for a peer that is rejected, or rejects this node. gRPC keeps only the text of a failed handshake.
+const (
+	wrongToken  = "the join token is wrong"
+	unknownPeer = "the peer is not a known node of this cluster"
+)
+
+// addFailure adds a failed probe to the survey.
+func (s *survey) addFailure(address string, err error) {
+	for _, start := range []string{wrongToken, unknownPeer} {
+		if _, rest, ok := strings.Cut(err.Error(), start); ok {
+			s.rejected = append(s.rejected, address+": "+start+strings.TrimSuffix(rest, `"`))
+			return
+		}
 	}
-	return what + "; no response from " + strings.Join(s.unreachable, ", ")
+	s.unreachable = append(s.unreachable, fmt.Sprintf("%s: %v", address, err))
+}
+
+// describe appends the failed probes to what, which may be empty, for the log of a node that is not a member.
+func (s *survey) describe(what string) string {
+	var parts []string
+	if what != "" {
+		parts = append(parts, what)
+	}
+	if len(s.rejected) > 0 {
+		parts = append(parts, "refused by "+strings.Join(s.rejected, ", ")+
+			" (if the cluster does not exist yet, all nodes need the same token, from cairn token create --bootstrap)")
+	}
+	if len(s.unreachable) > 0 {
+		parts = append(parts, "no response from "+strings.Join(s.unreachable, ", "))
+	}
+	return strings.Join(parts, "; ")
 }
 
 func (p *peer) String() string {

@@ -3,8 +3,10 @@ package membership
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	mrand "math/rand/v2"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -21,9 +23,10 @@ import (
 // Joiner is the joining side of a node. Run blocks until the node is a member. Init and Consent may be called from any goroutine at any time; they
 // are refused once the node is a member.
 type Joiner struct {
-	cfg     JoinConfig
-	sources []source // the elements of --join
-	uuid    []byte   // uuid of the store, constant
+	cfg       JoinConfig
+	sources   []source // the elements of --join
+	uuid      []byte   // uuid of the store, constant
+	wasMember bool     // the store belonged to a cluster before this start
 
 	// turn is a semaphore held by whatever may make this node a member: a round of Run, or Init. It is held during calls to other nodes.
 	// Consent never acquires it, because two nodes could then deadlock.
@@ -37,7 +40,8 @@ type Joiner struct {
 	outcome *Outcome
 	entered chan struct{} // closed when outcome is set
 
-	waiting atomic.Pointer[string] // why the last round did not make this node a member
+	waiting      atomic.Pointer[string] // why the last round did not make this node a member
+	warnRejected sync.Once
 }
 
 // Outcome describes the membership of a node.
@@ -66,7 +70,7 @@ func NewJoiner(cfg JoinConfig) (*Joiner, error) {
 		j.sources = append(j.sources, s)
 	}
 	if id.ClusterId != 0 {
-		j.outcome = &Outcome{Identity: id}
+		j.outcome, j.wasMember = &Outcome{Identity: id}, true
 		close(j.entered)
 	}
 	return j, nil
@@ -78,6 +82,14 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 	idle := j.idle()
 	pause := newBackoff(j.cfg.RetryMin, j.cfg.RetryMax)
 	logged := ""
+	switch {
+	case j.wasMember && j.cfg.ReplaceLost:
+		id := j.outcome.Identity
+		j.cfg.Logger.Warn("--replace-lost is ignored, because the store is not empty", "cluster", fmt.Sprintf("%x", id.ClusterId), "node", id.NodeId,
+			"remedy", "if the node has already replaced the lost one, omit the flag; otherwise stop it, and start it with an empty store directory")
+	case !j.wasMember && idle:
+		j.cfg.Logger.Info("no --join: waiting for cairn init to create a cluster", "host", j.cfg.Self.Address)
+	}
 	for {
 		var again <-chan time.Time
 		if !idle {
@@ -87,7 +99,11 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 			}
 			j.waiting.Store(&reason)
 			if reason != "" && reason != logged {
-				j.cfg.Logger.Info("waiting to join a cluster", "reason", reason)
+				level := slog.LevelInfo
+				if strings.Contains(reason, wrongToken) {
+					level = slog.LevelWarn
+				}
+				j.cfg.Logger.Log(ctx, level, "waiting to join a cluster", "reason", reason)
 				logged = reason
 			}
 			again = time.After(pause.next())
@@ -140,6 +156,8 @@ func (j *Joiner) round(ctx context.Context) (waiting string, err error) {
 			"or omit --join and run cairn init --host %s to create a new cluster", j.cfg.Self.Address)
 	case j.cfg.Expect > 0:
 		return j.bootstrapExpected(ctx, seen)
+	case len(seen.waiting) == 0 && len(seen.rejected)+len(seen.unreachable) > 0:
+		return seen.describe(""), nil
 	}
 	return seen.describe("no node of --join is part of a cluster yet (run cairn init on one of them)"), nil
 }

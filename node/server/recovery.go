@@ -1,15 +1,20 @@
 package server
 
 import (
+	"errors"
+	"io"
 	"sync"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/node/maintenance"
+	"github.com/cairndb/cairn/node/membership"
 )
 
-// recoveryService reads this node's store only. It works without a quorum, and on a fenced node.
+// recoveryService reads the store of one node. It works without a quorum, and on a fenced node.
 type recoveryService struct {
 	recoverypb.UnimplementedRecoveryServer
 	cfg     *services
@@ -17,7 +22,10 @@ type recoveryService struct {
 }
 
 // Survey implements recoverypb.RecoveryServer.
-func (s *recoveryService) Survey(_ *recoverypb.SurveyRequest, out grpc.ServerStreamingServer[recoverypb.SurveyResponse]) error {
+func (s *recoveryService) Survey(req *recoverypb.SurveyRequest, out grpc.ServerStreamingServer[recoverypb.SurveyResponse]) error {
+	if req.Address != "" {
+		return s.relaySurvey(req.Address, out)
+	}
 	survey, err := s.cfg.node().Maintenance.Survey(out.Context())
 	if err != nil {
 		return err
@@ -28,6 +36,29 @@ func (s *recoveryService) Survey(_ *recoverypb.SurveyRequest, out grpc.ServerStr
 		}
 	}
 	return nil
+}
+
+// relaySurvey sends the survey of the member at an address.
+func (s *recoveryService) relaySurvey(address string, out grpc.ServerStreamingServer[recoverypb.SurveyResponse]) error {
+	if err := membership.CheckAddress(address); err != nil {
+		return status.Error(codes.InvalidArgument, err.Error())
+	}
+	conn, err := s.cfg.Dial(address)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close() }()
+	in, err := recoverypb.NewRecoveryClient(conn).Survey(out.Context(), &recoverypb.SurveyRequest{})
+	for err == nil {
+		var resp *recoverypb.SurveyResponse
+		if resp, err = in.Recv(); err == nil {
+			err = out.Send(resp)
+		}
+	}
+	if errors.Is(err, io.EOF) {
+		return nil
+	}
+	return err
 }
 
 // Snapshot implements recoverypb.RecoveryServer.
