@@ -4,6 +4,8 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// endTokensTimeout limits the end of all login tokens, which waits for a failed node until it is suspect.
+	endTokensTimeout = time.Minute
 	// stopTimeout limits a graceful stop. Remaining work is then aborted, which is safe.
 	stopTimeout = 10 * time.Second
 	// WatchProgressLeast is the minimum configurable interval, as in etcd.

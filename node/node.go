@@ -304,7 +304,7 @@ func (n *Node) startMember(m *member) error {
 		part.Start()
 	}
 	m.transport.Serve(n.server.Late()) // not before: a store that is loading would deny its replicas
-	trustpb.RegisterTrustServer(n.server.Late(), m.authority)
+	trustpb.RegisterTrustServer(n.server.Late(), trustService{m.authority, m.users})
 	n.server.Provide(server.Parts{
 		Router: m.router, Leases: m.leases, Watches: m.watches, Keyspaces: m.ranges.Keyspaces(), Members: tokenMembers{m.members, m.authority}, Maintenance: m.maintenance,
 		Operations: m.ops, Store: nodeStore{m.store, m, n.disk}, Shards: m.shards, Events: m.events, Users: m.users, Delivery: m.delivery,

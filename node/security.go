@@ -1,6 +1,7 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -16,7 +17,9 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/server"
 	"github.com/cairndb/cairn/node/trust"
@@ -53,6 +56,10 @@ func (n *Node) openCredentials() (err error) {
 		return err
 	}
 	n.registry.OnChange(n.creds.OnNodesChanged)
+	if o := cfg.Security; (o.CertFile != "" || o.ClientCAFile != "") && !o.Insecure && !n.creds.Secure() {
+		return &membership.Refused{Reason: "--cert, --key and --client-ca have no effect, because this store belongs to an insecure cluster: " +
+			"start the node with --insecure, and run cairn ca init"}
+	}
 	if n.creds.Security() == clusterpb.Security_SECURITY_INSECURE {
 		const remedy = "secure the cluster with cairn ca init, then restart each node without --insecure"
 		wasPrivate := known != nil && membership.IsLoopback(known.Address) && !membership.IsLoopback(cfg.Advertise)
@@ -158,4 +165,21 @@ func (m tokenMembers) Join(ctx context.Context, req *clusterpb.JoinRequest) (*cl
 		return nil, err
 	}
 	return m.Members.Join(ctx, req)
+}
+
+// trustService implements trustpb.TrustServer. An emergency rotation also ends the tokens of logins, whose keys are on the same disks as the CA's.
+type trustService struct {
+	*trust.Authority
+	users *auth.Store
+}
+
+// RotateAuthority implements trustpb.TrustServer.
+func (s trustService) RotateAuthority(ctx context.Context, req *trustpb.RotateAuthorityRequest) (*trustpb.RotateAuthorityResponse, error) {
+	resp, err := s.Authority.RotateAuthority(ctx, req)
+	if !req.Now {
+		return resp, err
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), endTokensTimeout) // the rotation may have closed the caller's connection
+	defer cancel()
+	return resp, cmp.Or(err, s.users.EndTokens(ctx))
 }

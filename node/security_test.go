@@ -382,4 +382,10 @@ func TestSecureByDefaultOutsideLoopback(t *testing.T) {
 	c.stop(0)
 	_, err = start(Config{StoreDir: c.cfgs[0].StoreDir, Advertise: elsewhere})
 	wantError(t, err, "belongs to an insecure cluster")
+	ca, err := pki.NewAuthority(1, 1, time.Now())
+	check(t, err)
+	file := filepath.Join(t.TempDir(), "ca.crt")
+	check(t, os.WriteFile(file, pki.EncodeCertificates(ca.Certificate.Raw), 0o600))
+	_, err = start(Config{StoreDir: c.cfgs[0].StoreDir, Security: trust.Options{ClientCAFile: file}})
+	wantError(t, err, "have no effect")
 }

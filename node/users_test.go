@@ -30,6 +30,7 @@ import (
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/lockpb"
+	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/pki"
 	"github.com/cairndb/cairn/node/systable"
@@ -326,6 +327,27 @@ func TestAuthEnableOnPlainConnections(t *testing.T) {
 	retry(c, asRoot.AuthDisable, &pb.AuthDisableRequest{})
 	check(t, errorOf(withToken, c, pb.NewKVClient(plain).Range, get))
 	check(t, c.do(nameless, clientv3.OpGet("b")))
+}
+
+func TestResponseToStolenCredentials(t *testing.T) {
+	t.Parallel()
+	c := newSecureNode(t, Config{})
+	admin, ctx := c.admin(0), t.Context()
+	c.addPassword(ctx, admin, "root", "root")
+	a, kv, get := pb.NewAuthClient(admin), pb.NewKVClient(admin), &pb.RangeRequest{Key: []byte("a")}
+	retry(c, a.AuthEnable, &pb.AuthEnableRequest{})
+	loggedIn := func() context.Context {
+		return metadata.AppendToOutgoingContext(ctx, rpctypes.TokenFieldNameGRPC, c.login(ctx, admin, "root"))
+	}
+	before := loggedIn()
+	check(t, errorOf(before, c, kv.Range, get))
+	retry(c, trustpb.NewTrustClient(admin).RotateAuthority, &trustpb.RotateAuthorityRequest{Now: true})
+	wantError(t, errorOf(before, c, kv.Range, get), "invalid auth token")
+	check(t, errorOf(loggedIn(), c, kv.Range, get))
+
+	wantError(t, errorOf(ctx, c, a.UserRevokeRole, &pb.AuthUserRevokeRoleRequest{Name: "root", Role: "root"}), "invalid auth management")
+	check(t, errorOf(ctx, c, accesspb.NewUsersClient(admin).RemoveUser, &accesspb.RemoveUserRequest{User: "root"}))
+	wantError(t, errorOf(ctx, c, a.UserGet, &pb.AuthUserGetRequest{Name: "root"}), "user name not found")
 }
 
 // TestRolesInACluster: tokens count on every node, and a node without a quorum still knows who may look at it.

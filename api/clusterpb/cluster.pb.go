@@ -459,6 +459,7 @@ type ChangeNodeRequest struct {
 	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Change        NodeChange             `protobuf:"varint,2,opt,name=change,proto3,enum=cairn.cluster.v1.NodeChange" json:"change,omitempty"`
 	DryRun        bool                   `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	Force         bool                   `protobuf:"varint,4,opt,name=force,proto3" json:"force,omitempty"` // removes the node even if it is alive
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -510,6 +511,13 @@ func (x *ChangeNodeRequest) GetChange() NodeChange {
 func (x *ChangeNodeRequest) GetDryRun() bool {
 	if x != nil {
 		return x.DryRun
+	}
+	return false
+}
+
+func (x *ChangeNodeRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
 	}
 	return false
 }
@@ -4765,11 +4773,12 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"remembered\"p\n" +
 	"\bNodeInfo\x121\n" +
 	"\x06record\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x06record\x121\n" +
-	"\x06health\x18\x02 \x01(\v2\x19.cairn.meta.v1.NodeHealthR\x06health\"{\n" +
+	"\x06health\x18\x02 \x01(\v2\x19.cairn.meta.v1.NodeHealthR\x06health\"\x91\x01\n" +
 	"\x11ChangeNodeRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x124\n" +
 	"\x06change\x18\x02 \x01(\x0e2\x1c.cairn.cluster.v1.NodeChangeR\x06change\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"G\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12\x14\n" +
+	"\x05force\x18\x04 \x01(\bR\x05force\"G\n" +
 	"\x12ChangeNodeResponse\x121\n" +
 	"\x06record\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x06record\"h\n" +
 	"\x15StartOperationRequest\x126\n" +

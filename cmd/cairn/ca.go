@@ -157,8 +157,8 @@ func newCARotate(e env) *cobra.Command {
 		Long: `Replace the CA. No node restarts, and no client notices. The previous CA stays trusted until the last client certificate that it signed expires,
 and for at least 30 days. Until then, give each client new files (cairn cert create, cairn ca export).
 
-With --now, all previous CAs, their client certificates, and all join tokens end at once. Use it if the CA's key may be stolen, and run it on a
-node's machine: your own certificate ends, too.`,
+With --now, all previous CAs, their client certificates, and all tokens of joins and logins end at once. Use it if the CA's key may be stolen,
+and run it on a node's machine: your own certificate ends, too.`,
 		Example: `  cairn ca rotate
   cairn ca rotate --now --host /var/lib/cairn`,
 		Args: cobra.NoArgs,

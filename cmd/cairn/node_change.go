@@ -52,20 +52,21 @@ func newNodeChange(e env, verb string, change clusterpb.NodeChange, short, long 
 	completeArgs(c, e, listNodes)
 	dry := dryRunFlag(c)
 	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		return changeNodes(ctx, cl, args, change, *dry, out)
+		return changeNodes(ctx, cl, args, &clusterpb.ChangeNodeRequest{Change: change, DryRun: *dry}, out)
 	})
 	return c
 }
 
 // changeNodes changes the nodes one by one. If a change is rejected, it still prints the nodes that were changed before.
-func changeNodes(ctx context.Context, cl clusterpb.ClusterClient, args []string, change clusterpb.NodeChange, dry bool, out printer) error {
+func changeNodes(ctx context.Context, cl clusterpb.ClusterClient, args []string, req *clusterpb.ChangeNodeRequest, out printer) error {
 	ids, err := out.nodes.parseAll(args)
 	if err != nil {
 		return err
 	}
 	var recs []*metapb.NodeRecord
 	for _, id := range ids {
-		resp, err := cl.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{NodeId: id, Change: change, DryRun: dry})
+		req.NodeId = id
+		resp, err := cl.ChangeNode(ctx, req)
 		if err != nil {
 			if len(recs) > 0 {
 				err = errors.Join(out.changedNodes(recs), err)
@@ -84,13 +85,15 @@ func newNodeRm(e env) *cobra.Command {
 		Long: `Remove a dead node from the cluster. Its replicas are replaced immediately, and its store cannot be used again. For a running node, use
 cairn node decommission.
 
-The command is rejected while the node is alive, and if a range has no quorum without it: such a range can recover only if its nodes return.`,
+The command is rejected while the node is alive, unless --force is given, and if a range has no quorum without it: such a range can recover
+only if its nodes return.`,
 		Example: `  cairn node rm n3 --dry-run
   cairn node rm n3 --yes-it-is-dead n3`,
 		Args: cobra.ExactArgs(1),
 	}
 	completeArgs(c, e, listNodes)
 	dry := dryRunFlag(c)
+	force := c.Flags().Bool("force", false, "remove the node even if it is alive, as when its disk was stolen; its ranges still need a quorum without it")
 	confirmed := c.Flags().String("yes-it-is-dead", "", "repeat the `NODE` to confirm: this cannot be undone")
 	completeFlag(c, "yes-it-is-dead", completer(e, listNodes))
 	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
@@ -101,7 +104,7 @@ The command is rejected while the node is alive, and if a range has no quorum wi
 		if again, err := out.nodes.parse(cmp.Or(*confirmed, "0")); !*dry && (err != nil || again != id) {
 			return &usageError{[]error{fmt.Errorf("this permanently removes %s: confirm with --yes-it-is-dead %[1]s", out.nodes.name(id))}}
 		}
-		return changeNodes(ctx, cl, args, clusterpb.NodeChange_NODE_CHANGE_REMOVE, *dry, out)
+		return changeNodes(ctx, cl, args, &clusterpb.ChangeNodeRequest{Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE, DryRun: *dry, Force: *force}, out)
 	})
 	return c
 }

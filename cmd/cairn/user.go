@@ -184,12 +184,12 @@ func newUserRm(e env) *cobra.Command {
 		Args:    cobra.ExactArgs(1), ValidArgsFunction: completeUsers(e),
 	}
 	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		removed, err := accesspb.NewUsersClient(conn).RemoveUser(ctx, &accesspb.RemoveUserRequest{User: args[0]})
+		all := &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_User{User: args[0]}}
+		revoked, err := trustpb.NewTrustClient(conn).RevokeCertificates(ctx, all)
 		if err != nil {
 			return err
 		}
-		all := &trustpb.RevokeCertificatesRequest{Which: &trustpb.RevokeCertificatesRequest_User{User: args[0]}}
-		revoked, err := trustpb.NewTrustClient(conn).RevokeCertificates(ctx, all)
+		removed, err := accesspb.NewUsersClient(conn).RemoveUser(ctx, &accesspb.RemoveUserRequest{User: args[0]})
 		if err != nil {
 			return err
 		}

@@ -5,6 +5,7 @@ package caller
 import (
 	"context"
 	"fmt"
+	"net/netip"
 
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -71,4 +72,15 @@ func (c Caller) String() string {
 		return fmt.Sprintf("node %d", c.Node)
 	}
 	return "anonymous"
+}
+
+// Network returns what limits count as one machine, for an address of the form host:port. With IPv6 that is its network, in which it can choose any
+// address. All local sockets have the zero value.
+func Network(address string) netip.Addr {
+	at, _ := netip.ParseAddrPort(address)
+	addr := at.Addr().Unmap()
+	if addr.Is6() {
+		return netip.PrefixFrom(addr, 64).Masked().Addr()
+	}
+	return addr
 }

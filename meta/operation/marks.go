@@ -166,6 +166,15 @@ func ChangeNode(r *metapb.NodeRecord, change clusterpb.NodeChange, nowMicros int
 	return out, err
 }
 
+// ForceRemove returns a node's record after its removal, even if the node is active.
+func ForceRemove(r *metapb.NodeRecord, nowMicros int64) (*metapb.NodeRecord, error) {
+	events := []liveness.Event{liveness.Suspected, liveness.Removed}
+	if r.State != metapb.NodeState_NODE_STATE_ACTIVE {
+		events = events[1:]
+	}
+	return undo(r, events, "forced by an operator", nowMicros)
+}
+
 // IsUndone reports whether the node no longer has the operation's mark.
 func IsUndone(op *metapb.Operation, r *metapb.NodeRecord) bool {
 	if op.State != running || !slices.Contains(op.Nodes, r.NodeId) {

@@ -85,7 +85,7 @@ func isAudited(p *Pass) bool {
 // refused records a refusal, unless it repeats a recent one or is part of a flood. The next record counts those.
 func (a *audit) refused(p *Pass, err error) {
 	reason, _, _ := strings.Cut(strings.TrimPrefix(status.Convert(err).Message(), "etcdserver: "), ": ")
-	r, now := refusal{p.who(), p.Method.Name, reason, hostOf(p.Caller.Address)}, time.Now()
+	r, now := refusal{p.who(), p.Method.Name, reason, caller.Network(p.Caller.Address)}, time.Now()
 	a.mu.Lock()
 	if at, ok := a.recorded[r]; ok && now.Sub(at) < repeatInterval || !spend(&a.refusals) {
 		a.omitted++

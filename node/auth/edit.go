@@ -62,14 +62,20 @@ func (r Realm) AddUser(name string, password *accesspb.Password) error {
 	return nil
 }
 
+// ProtectRoot returns etcd's error for deleting the user root, or taking its role, after `auth enable`. Cairn's own API does not need that
+// protection: its admins can always grant the role again.
+func (r Realm) ProtectRoot(user string) error {
+	if _, err := r.User(user); err == nil && r.GetEnabled() && user == RootName {
+		return rpctypes.ErrGRPCInvalidAuthMgmt
+	}
+	return nil
+}
+
 // DeleteUser deletes a user.
 func (r Realm) DeleteUser(name string) error {
 	i, exists := search(r.Users, name)
-	switch {
-	case !exists:
+	if !exists {
 		return rpctypes.ErrGRPCUserNotFound
-	case r.GetEnabled() && name == RootName:
-		return rpctypes.ErrGRPCInvalidAuthMgmt
 	}
 	r.Users = slices.Delete(r.Users, i, i+1)
 	return nil
@@ -100,8 +106,6 @@ func (r Realm) RevokeRole(user, role string) error {
 	switch {
 	case err != nil:
 		return err
-	case r.GetEnabled() && user == RootName && role == RootName:
-		return rpctypes.ErrGRPCInvalidAuthMgmt
 	case !hasRole(u, role):
 		return rpctypes.ErrGRPCRoleNotGranted
 	}

@@ -26,6 +26,7 @@ type Guard struct {
 	logins    *logins
 	meters    sync.Map // of *meter, by meterKey
 	strangers strangers
+	known     strangers // the logins of callers with a certificate or a token
 	audit     *audit
 
 	mu      sync.Mutex

@@ -215,3 +215,40 @@ func TestFloodOfRefusalsIsCounted(t *testing.T) {
 		}
 	})
 }
+
+func TestTokenFromTheFutureIsRefused(t *testing.T) {
+	r, now := guardWith(realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}})).rules.Load(), time.Now()
+	for ahead, ok := range map[time.Duration]bool{tokenSkew: true, tokenSkew + time.Second: false} {
+		if _, err := r.verifyToken(newToken(r.user(base.KeyspaceDefault, "app"), now.Add(ahead)), now); (err == nil) != ok {
+			t.Errorf("token issued %s from now: got %v, want success: %v", ahead, err, ok)
+		}
+	}
+}
+
+func TestPublicCallsAreCounted(t *testing.T) {
+	g := guardWith(realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}}),
+		&accesspb.Realm{Users: []*accesspb.User{{Name: "boss", Roles: []string{"admin"}}}})
+	expired := newToken(g.rules.Load().user(base.KeyspaceDefault, "app"), time.Now().Add(-time.Hour))
+	health, login := &Method{Needs: Public}, &Method{Needs: Public, Etcd: true}
+	for i, c := range []struct {
+		Call
+		want int
+	}{
+		{Call{Method: health, Caller: caller.Caller{Kind: caller.User, Name: "nobody"}}, strangerCalls},
+		{Call{Method: health, Token: expired}, strangerCalls},
+		{Call{Method: login}, strangerCalls},
+		{Call{Method: login, Token: expired}, knownLogins},
+		{Call{Method: health, Caller: caller.Caller{Kind: caller.User, Name: "boss"}}, knownLogins + 1},
+	} {
+		c.Caller.Address = fmt.Sprintf("192.0.2.%d:1", i)
+		got := 0
+		for range knownLogins + 1 {
+			if _, err := g.Receive(&c.Call); err == nil {
+				got++
+			}
+		}
+		if got != c.want {
+			t.Errorf("case %d: got %d open calls, want %d", i, got, c.want)
+		}
+	}
+}

@@ -25,6 +25,8 @@ const (
 const (
 	// TokenLifetime is etcd's default. Clients log in again by themselves.
 	TokenLifetime = 5 * time.Minute
+	// tokenSkew is how far the clock of the node that issues a token may be ahead. Tokens with a later expiry are forged.
+	tokenSkew = time.Hour
 	// The parameters of argon2id are OWASP's: about 30 ms on one core. They are part of the stored format.
 	argonKiB    = 19 << 10
 	argonPasses = 2
@@ -48,9 +50,12 @@ const (
 	// DefaultStreams and DefaultWatches apply to each user on each node. A watch stream takes about 20 KiB, a watch about 200 bytes.
 	DefaultStreams = 50_000
 	DefaultWatches = 1_000_000
-	// strangerCalls limits the open calls of a host without credentials: probes, and clients that log in together. Each may send a request of the
-	// maximum size.
+	// strangerCalls limits the open calls of public methods from one host: probes, and clients that log in together.
 	strangerCalls = 128
+	// knownLogins replaces it for logins with a certificate or a token. When a token expires, all requests of a client log in again at once.
+	knownLogins = 8192
+	// publicRequestBytes limits a request of a public method after decompression. It holds at most a name and a password.
+	publicRequestBytes = 16 << 10
 	// rateBurst is how much of a rate may be used at once.
 	rateBurst = time.Second
 	// leaseMemory is how long a user may renew a lease, or attach keys to it, before its keys are checked again: a lease may have thousands.

@@ -66,7 +66,7 @@ func (p *Pass) Login(ctx context.Context, ks base.KeyspaceID, keyspaceName, name
 	if u != nil && u.Password != nil {
 		stored = u.Password
 	}
-	if err := p.guard.logins.verify(ctx, hostOf(p.Caller.Address), name, password, stored); err != nil {
+	if err := p.guard.logins.verify(ctx, caller.Network(p.Caller.Address), name, password, stored); err != nil {
 		if ctx.Err() != nil {
 			return "", ctx.Err()
 		}
@@ -198,14 +198,4 @@ func randomKey() []byte {
 	key := make([]byte, 32)
 	_, _ = rand.Read(key) // never fails
 	return key
-}
-
-// hostOf returns what identifies the machine at an address. With IPv6 that is its network, in which it can choose any address.
-func hostOf(address string) netip.Addr {
-	at, _ := netip.ParseAddrPort(address) // all local sockets are one host
-	addr := at.Addr().Unmap()
-	if addr.Is6() {
-		return netip.PrefixFrom(addr, 64).Masked().Addr()
-	}
-	return addr
 }

@@ -234,6 +234,26 @@ func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm)
 	return nil
 }
 
+// EndTokens replaces the keys that sign the tokens of all users. Their clients log in again.
+func (s *Store) EndTokens(ctx context.Context) error {
+	realms, err := s.Realms(ctx)
+	errs := []error{err}
+	for _, r := range realms {
+		if !slices.ContainsFunc(r.Users, func(u *accesspb.User) bool { return u.Password != nil }) {
+			continue
+		}
+		errs = append(errs, s.Change(ctx, base.KeyspaceID(r.KeyspaceId), func(r Realm) error {
+			for _, u := range r.Users {
+				if u.Password != nil {
+					u.Password.TokenKey = randomKey()
+				}
+			}
+			return nil
+		}))
+	}
+	return errors.Join(errs...)
+}
+
 // Forget deletes the realms of keyspaces that were dropped. Their ids are never used again.
 func (s *Store) Forget(ctx context.Context) error {
 	realms, err := s.Realms(ctx)

@@ -3,45 +3,68 @@ package auth
 import (
 	"net/netip"
 	"sync"
-	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 )
 
-// strangers counts the open calls of callers that have proved nothing, by host. The zero value is empty.
+// strangers counts the open calls of public methods, by host. The zero value is empty.
 type strangers struct {
 	mu    sync.Mutex
 	calls map[netip.Addr]int
 }
 
-// Receive is called before a request is read, which may take megabytes. A caller with neither a certificate nor a token is refused, or limited if
-// the method is public. Unless done is nil, it must be called when the call ends. Receive does not block.
+// Receive is called before a request is read, which may take megabytes. It limits the calls of public methods, for which there are no meters, and
+// refuses other calls that have neither a certificate nor a token. Unless done is nil, it must be called when the call ends. Receive does not block.
 func (g *Guard) Receive(c *Call) (done func(), err error) {
-	if c.Caller.Kind != caller.Anonymous {
+	public, known := c.Method.Needs == Public, c.Caller.Kind != caller.Anonymous
+	if known && !public {
 		return nil, nil
 	}
 	current := g.current.Load() // before the rules
-	if _, err = g.rules.Load().verifyToken(c.Token, time.Time{}); err == nil {
-		return nil, nil // even if it has expired: all requests of a client then log in again at once, and send it along
+	r := g.rules.Load()
+	if a, err := r.accessOf(c.Caller, nil, Cluster); known && err == nil && a.permissions&Admin != 0 {
+		return nil, nil
+	}
+	if u, _ := r.ownerOf(c.Token); u != nil {
+		known = true // even if it has expired: a client sends it along when it logs in again
 	}
 	p := Pass{Call: *c, guard: g, needs: c.Method.Needs}
+	calls, limit := &g.strangers, strangerCalls
 	switch {
-	case p.needs == Public:
+	case public && known && c.Method.Etcd:
+		calls, limit = &g.known, knownLogins
+	case public:
+	case known:
+		return nil, nil
 	case c.Method.Etcd && c.Token != "" && !current:
 		return nil, errNotCurrent // the client tries again; after a refusal it would give up its watches
 	case c.Method.Etcd && c.Token != "":
-		return nil, p.refuse(err)
+		return nil, p.refuse(rpctypes.ErrGRPCInvalidAuthToken)
 	default:
 		return nil, p.refuse(p.denial())
 	}
-	host := hostOf(c.Caller.Address)
-	done = func() { g.strangers.add(host, -1) }
-	if g.strangers.add(host, 1) > strangerCalls {
+	host := caller.Network(c.Caller.Address)
+	done = func() { calls.add(host, -1) }
+	if calls.add(host, 1) > limit {
 		done()
 		return nil, p.refuse(&base.Throttled{What: "limit of anonymous calls", RetryAfter: rateBurst})
 	}
 	return done, nil
+}
+
+// CheckSize refuses a large request of a public method, before a handler can retain it. req may be nil.
+func (m *Method) CheckSize(req any) error {
+	if message, ok := req.(proto.Message); ok && m.Needs == Public && proto.Size(message) > publicRequestBytes {
+		return status.Errorf(codes.InvalidArgument, "a request of this method may have at most %d bytes", publicRequestBytes)
+	}
+	return nil
 }
 
 func (s *strangers) add(host netip.Addr, n int) int {

@@ -31,20 +31,29 @@ func newToken(u *user, now time.Time) string {
 
 // verifyToken returns the user of a valid token. All others get the error on which etcd's client logs in again.
 func (r *rules) verifyToken(token string, now time.Time) (*user, error) {
-	if len(token) > tokenEncoding.EncodedLen(maxTokenBytes) {
-		return nil, rpctypes.ErrGRPCInvalidAuthToken
-	}
-	raw, err := tokenEncoding.DecodeString(token)
-	if err != nil || len(raw) < tokenHeadBytes+sha256.Size || len(token) != tokenEncoding.EncodedLen(len(raw)) { // base64 skips newlines
-		return nil, rpctypes.ErrGRPCInvalidAuthToken
-	}
-	body, sum := raw[:len(raw)-sha256.Size], raw[len(raw)-sha256.Size:]
-	ks, expiry := base.KeyspaceID(binary.BigEndian.Uint64(body)), int64(binary.BigEndian.Uint64(body[8:]))
-	u := r.user(ks, string(body[tokenHeadBytes:]))
-	if u == nil || u.Password == nil || !hmac.Equal(sum, mac(u.Password.TokenKey, body)) || now.Unix() >= expiry {
+	u, expiry := r.ownerOf(token)
+	if u == nil || expiry <= now.Unix() || expiry > now.Add(TokenLifetime+tokenSkew).Unix() {
 		return nil, rpctypes.ErrGRPCInvalidAuthToken
 	}
 	return u, nil
+}
+
+// ownerOf returns the user whose key has signed a token, or nil, and the token's expiry in Unix seconds.
+func (r *rules) ownerOf(token string) (u *user, expiry int64) {
+	if len(token) > tokenEncoding.EncodedLen(maxTokenBytes) {
+		return nil, 0
+	}
+	raw, err := tokenEncoding.DecodeString(token)
+	if err != nil || len(raw) < tokenHeadBytes+sha256.Size || len(token) != tokenEncoding.EncodedLen(len(raw)) { // base64 skips newlines
+		return nil, 0
+	}
+	body, sum := raw[:len(raw)-sha256.Size], raw[len(raw)-sha256.Size:]
+	ks, expiry := base.KeyspaceID(binary.BigEndian.Uint64(body)), int64(binary.BigEndian.Uint64(body[8:]))
+	u = r.user(ks, string(body[tokenHeadBytes:]))
+	if u == nil || u.Password == nil || !hmac.Equal(sum, mac(u.Password.TokenKey, body)) {
+		return nil, 0
+	}
+	return u, expiry
 }
 
 func mac(key, message []byte) []byte {

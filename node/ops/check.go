@@ -165,13 +165,13 @@ func (c *cluster) checkRelocate(op *metapb.Operation) error {
 	return nil
 }
 
-// lacksQuorum reports whether the range lacks a majority of reachable, caught-up voters.
-func (r *rangeState) lacksQuorum() bool {
+// lacksQuorum reports whether the range lacks a majority of reachable, caught-up voters, not counting those on the given nodes.
+func (r *rangeState) lacksQuorum(without ...base.NodeID) bool {
 	voters, well := 0, 0
 	for _, p := range r.Replicas {
 		if p.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER || p.Role == metapb.ReplicaRole_REPLICA_ROLE_INCOMING {
 			voters++
-			if !slices.Contains(r.behind, base.NodeID(p.NodeId)) {
+			if id := base.NodeID(p.NodeId); !slices.Contains(r.behind, id) && !slices.Contains(without, id) {
 				well++
 			}
 		}
@@ -179,12 +179,13 @@ func (r *rangeState) lacksQuorum() bool {
 	return well <= voters/2
 }
 
-// mayRemove requires that the node is dead, and that no range without a quorum has a replica there.
-func (c *cluster) mayRemove(n *metapb.NodeRecord) error {
+// mayRemove requires that the node is dead, unless force is set, and that each of its ranges has a quorum without it.
+func (c *cluster) mayRemove(n *metapb.NodeRecord, force bool) error {
 	name := base.NodeID(n.NodeId)
 	h := c.health[n.NodeId]
 	_, silent := c.unreachable[n.NodeId]
-	if heard := time.Duration(h.GetHeardMicros()) * time.Microsecond; !silent || h != nil && h.HeardMicros >= 0 && heard < liveness.HeartbeatWindow {
+	heard := time.Duration(h.GetHeardMicros()) * time.Microsecond
+	if alive := !silent || h != nil && h.HeardMicros >= 0 && heard < liveness.HeartbeatWindow; alive && !force {
 		return refuse(fmt.Sprintf("%s is alive and cannot be removed", name), fmt.Sprintf("decommission it with cairn node decommission %s, or stop it and remove it when it is suspect", name))
 	}
 	for i := range c.ranges {
@@ -193,6 +194,10 @@ func (c *cluster) mayRemove(n *metapb.NodeRecord) error {
 		if holds && r.lacksQuorum() {
 			return refuse(fmt.Sprintf("%s of %s has lost its quorum, and may need %s to recover it", base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId)), name),
 				fmt.Sprintf("restart %s with its store, or restart the range's other nodes first", name))
+		}
+		if holds && r.lacksQuorum(name) {
+			return refuse(fmt.Sprintf("%s of %s would have no quorum without %s", base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId)), name),
+				fmt.Sprintf("restart the range's other nodes first, or run cairn node decommission %s", name))
 		}
 	}
 	return nil

@@ -128,7 +128,12 @@ func (m *Manager) ChangeNode(ctx context.Context, req *clusterpb.ChangeNodeReque
 			return false, err
 		}
 		now := m.cfg.UnixMicros()
-		if rec, err = operation.ChangeNode(old, req.Change, now); err != nil {
+		if req.Force && req.Change == clusterpb.NodeChange_NODE_CHANGE_REMOVE {
+			rec, err = operation.ForceRemove(old, now)
+		} else {
+			rec, err = operation.ChangeNode(old, req.Change, now)
+		}
+		if err != nil {
 			return false, err
 		}
 		if req.Change == clusterpb.NodeChange_NODE_CHANGE_REMOVE && rec != old {
@@ -137,7 +142,7 @@ func (m *Manager) ChangeNode(ctx context.Context, req *clusterpb.ChangeNodeReque
 					return false, err
 				}
 			}
-			if err := state.mayRemove(old); err != nil {
+			if err := state.mayRemove(old, req.Force); err != nil {
 				return false, err
 			}
 		}

@@ -331,6 +331,19 @@ func TestRemoveNode(t *testing.T) {
 	}
 }
 
+func TestForceRemoveLiveNode(t *testing.T) {
+	w := newWorld(t, 4, three...)
+	m := w.manager(false)
+	req := &clusterpb.ChangeNodeRequest{NodeId: 3, Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE, Force: true}
+	w.down[2] = true
+	_, err := m.ChangeNode(t.Context(), req)
+	expectRefused(t, err, base.RefusedState, "would have no quorum without n3")
+	w.down[2] = false
+	if _, err := m.ChangeNode(t.Context(), req); err != nil || w.node(t, m, 3).State != metapb.NodeState_NODE_STATE_LEFT {
+		t.Errorf("got error %v, node record %v; want LEFT", err, w.node(t, m, 3))
+	}
+}
+
 // setState sets the state of a node, as the failure detector would.
 func (w *world) setState(t *testing.T, m *Manager, id uint64, s metapb.NodeState) {
 	r, err := m.read(t.Context())

@@ -23,6 +23,7 @@ import (
 type Acceptor interface {
 	AcceptPlain(net.Conn) error
 	AcceptTLS(context.Context, net.Conn) (*tls.Conn, caller.Caller, error)
+	Origin(net.Conn) (host string, node bool)
 	Security() clusterpb.Security
 }
 
@@ -83,6 +84,14 @@ func (d doorway) accept(ctx context.Context, raw net.Conn, first protocol) (hand
 	}
 	d.waiting.Store(handed, a)
 	return handed, first, nil
+}
+
+// origin returns the name under which limits count a new connection, and whether a node is known to be there.
+func (d doorway) origin(raw net.Conn) (host string, node bool) {
+	if d.acceptor == nil {
+		return caller.Network(raw.RemoteAddr().String()).String(), false
+	}
+	return d.acceptor.Origin(raw)
 }
 
 // refuseHTTP answers a plain HTTP request to a secure node.

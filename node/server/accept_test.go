@@ -45,6 +45,28 @@ func TestOneHostCannotTakeAllUndecidedConnections(t *testing.T) {
 	}
 }
 
+func TestSilentConnectionsDoNotKeepNodesOut(t *testing.T) {
+	m := newConnMux(listen(t), newDoorway(nodeAt{host: 200}), time.Hour)
+	defer m.wait()
+	defer m.grpc.Close()
+	for i := range undecidedConnections {
+		m.track(silentConn{host: byte(i / undecidedPerHost), id: new(int)})
+	}
+	if client, node := m.track(silentConn{host: 100}), m.track(silentConn{host: 200}); client || !node {
+		t.Errorf("got %v for a client and %v for a node; want false and true", client, node)
+	}
+}
+
+// nodeAt is an Acceptor that knows a node at the host of a silentConn.
+type nodeAt struct {
+	Acceptor
+	host byte
+}
+
+func (a nodeAt) Origin(c net.Conn) (string, bool) {
+	return c.RemoteAddr().String(), c.(silentConn).host == a.host
+}
+
 // silentConn is a connection from a host that has sent nothing.
 type silentConn struct {
 	net.Conn

@@ -4,6 +4,9 @@ import (
 	"context"
 	"errors"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -38,7 +41,8 @@ func (s *authService) Authenticate(ctx context.Context, req *pb.AuthenticateRequ
 	pass := passOf(ctx)
 	name := s.cfg.keyspaceName(ctx)
 	ks, err := s.cfg.findKeyspace(ctx, name)
-	if err != nil && (pass.Caller.Kind != caller.Anonymous || !errors.As(err, new(*base.NoKeyspace))) {
+	missing := errors.As(err, new(*base.NoKeyspace)) || status.Code(err) == codes.FailedPrecondition // the latter: a shard group
+	if err != nil && (pass.Caller.Kind != caller.Anonymous || !missing) {
 		return nil, err
 	}
 	token, err := pass.Login(ctx, ks, name, req.Name, req.Password)
@@ -112,7 +116,12 @@ func (s *authService) UserChangePassword(ctx context.Context, req *pb.AuthUserCh
 
 // UserDelete implements pb.AuthServer.
 func (s *authService) UserDelete(ctx context.Context, req *pb.AuthUserDeleteRequest) (*pb.AuthUserDeleteResponse, error) {
-	h, err := s.change(ctx, func(r auth.Realm) error { return r.DeleteUser(req.Name) })
+	h, err := s.change(ctx, func(r auth.Realm) error {
+		if err := r.ProtectRoot(req.Name); err != nil {
+			return err
+		}
+		return r.DeleteUser(req.Name)
+	})
 	return &pb.AuthUserDeleteResponse{Header: h}, err
 }
 
@@ -124,7 +133,12 @@ func (s *authService) UserGrantRole(ctx context.Context, req *pb.AuthUserGrantRo
 
 // UserRevokeRole implements pb.AuthServer.
 func (s *authService) UserRevokeRole(ctx context.Context, req *pb.AuthUserRevokeRoleRequest) (*pb.AuthUserRevokeRoleResponse, error) {
-	h, err := s.change(ctx, func(r auth.Realm) error { return r.RevokeRole(req.Name, req.Role) })
+	h, err := s.change(ctx, func(r auth.Realm) error {
+		if err := r.ProtectRoot(req.Name); err != nil && req.Role == auth.RootName {
+			return err
+		}
+		return r.RevokeRole(req.Name, req.Role)
+	})
 	return &pb.AuthUserRevokeRoleResponse{Header: h}, err
 }
 

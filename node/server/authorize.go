@@ -41,7 +41,7 @@ func (s *Server) declareMethods() (map[string]*auth.Method, error) {
 // receive runs before gRPC reads the request of a call. The calls of the HTTP handler were counted as HTTP requests.
 func (s *Server) receive(ctx context.Context, info *tap.Info) (context.Context, error) {
 	who := callerOf(ctx)
-	if who.Kind != caller.Anonymous || isGateway(ctx) {
+	if who.Kind == caller.Node || isGateway(ctx) {
 		return ctx, nil
 	}
 	methods, _ := s.methods() // Serve has checked the error
@@ -65,6 +65,9 @@ func (s *Server) screen(ctx context.Context, method string, req any) (auth.Call,
 	c := auth.Call{Method: methods[method], Caller: callerBehind(ctx), Request: req, Keyspaces: s.cfg}
 	if c.Method.Etcd {
 		c.Token = tokenOf(ctx)
+	}
+	if err := c.Method.CheckSize(req); err != nil {
+		return c, err
 	}
 	return c, s.cfg.Guard.Screen(&c)
 }
@@ -171,6 +174,9 @@ func (s *checkedStream) Context() context.Context { return s.ctx }
 // RecvMsg implements grpc.ServerStream.
 func (s *checkedStream) RecvMsg(m any) error {
 	if err := s.ServerStream.RecvMsg(m); err != nil {
+		return err
+	}
+	if err := s.pass.Method.CheckSize(m); err != nil {
 		return err
 	}
 	if err := s.pass.Check(s.ctx, m); err != nil {

@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -72,5 +73,19 @@ func TestGzipSizeLimits(t *testing.T) {
 	}
 	if len(n.commands) != 0 {
 		t.Errorf("wrote %d commands, want none", len(n.commands))
+	}
+}
+
+func TestLargePublicRequestIsRefused(t *testing.T) {
+	health, req := healthpb.NewHealthClient(serveFake(t, newFakeNode())), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", 1<<20)}
+	if _, err := health.Check(t.Context(), req, grpc.UseCompressor("gzip")); status.Code(err) != codes.InvalidArgument {
+		t.Errorf("Check: got %v, want InvalidArgument", err)
+	}
+	watch, err := health.Watch(t.Context(), req, grpc.UseCompressor("gzip"))
+	if err == nil {
+		_, err = watch.Recv()
+	}
+	if status.Code(err) != codes.InvalidArgument {
+		t.Errorf("Watch: got %v, want InvalidArgument", err)
 	}
 }

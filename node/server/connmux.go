@@ -5,7 +5,6 @@ import (
 	"errors"
 	"io"
 	"net"
-	"net/netip"
 	"sync"
 	"syscall"
 	"time"
@@ -30,9 +29,9 @@ type connMux struct {
 	wg         sync.WaitGroup
 
 	mu        sync.Mutex
-	undecided map[net.Conn]struct{} // waiting for the client's first bytes, or in a handshake
-	hosts     map[netip.Addr]int    // their number for each remote host
-	err       error                 // reason for the end
+	undecided map[net.Conn]string // waiting for the client's first bytes, or in a handshake; with the remote host
+	hosts     map[string]int      // their number for each remote host
+	err       error               // reason for the end
 }
 
 // muxListener is the listener of one of the servers.
@@ -42,7 +41,7 @@ type muxListener struct {
 }
 
 func newConnMux(root net.Listener, door doorway, timeout time.Duration) *connMux {
-	s := &connMux{root: root, door: door, timeout: timeout, done: make(chan struct{}), undecided: make(map[net.Conn]struct{}), hosts: make(map[netip.Addr]int)}
+	s := &connMux{root: root, door: door, timeout: timeout, done: make(chan struct{}), undecided: make(map[net.Conn]string), hosts: make(map[string]int)}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.grpc, s.http = &muxListener{s, make(chan net.Conn)}, &muxListener{s, make(chan net.Conn)}
 	s.wg.Go(s.accept)
@@ -139,32 +138,27 @@ func (s *connMux) decide(c net.Conn) {
 	}
 }
 
-// track tracks an undecided connection. It returns false if there are too many, or if the server stops.
+// track tracks an undecided connection. It returns false if there are too many, or if the server stops. The host of a node has only its own limit.
 func (s *connMux) track(c net.Conn) bool {
+	host, node := s.door.origin(c)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.err != nil || len(s.undecided) >= undecidedConnections || s.hosts[hostOf(c)] >= undecidedPerHost {
+	if s.err != nil || !node && len(s.undecided) >= undecidedConnections || s.hosts[host] >= undecidedPerHost {
 		return false
 	}
-	s.undecided[c] = struct{}{}
-	s.hosts[hostOf(c)]++
+	s.undecided[c] = host
+	s.hosts[host]++
 	return true
 }
 
 func (s *connMux) untrack(c net.Conn) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	host := s.undecided[c]
 	delete(s.undecided, c)
-	host := hostOf(c)
 	if s.hosts[host]--; s.hosts[host] == 0 {
 		delete(s.hosts, host)
 	}
-}
-
-// hostOf returns the remote host of a TCP connection, and the zero value for others.
-func hostOf(c net.Conn) netip.Addr {
-	remote, _ := c.RemoteAddr().(*net.TCPAddr)
-	return remote.AddrPort().Addr()
 }
 
 // detect returns the protocol with which a connection starts.

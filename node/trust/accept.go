@@ -43,12 +43,18 @@ func (c *Credentials) AcceptTLS(ctx context.Context, raw net.Conn) (conn *tls.Co
 	}
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
-	release, err := c.slots.acquire(ctx, hostOf(raw), c.conns.hasNodeAt(hostOf(raw)))
+	host, node := c.Origin(raw)
+	share, release, err := c.slots.acquire(ctx, host)
 	if err != nil {
 		return nil, who, err
 	}
 	defer release()
 	conn = tls.Server(raw, &tls.Config{GetConfigForClient: func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+		if !node { // so that a flood cannot keep the nodes apart
+			if err := share(); err != nil {
+				return nil, err
+			}
+		}
 		if slices.Contains(hello.SupportedProtos, peerProtocol) {
 			return v.peerConfig(), nil
 		}

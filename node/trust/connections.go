@@ -1,6 +1,7 @@
 package trust
 
 import (
+	"context"
 	"crypto/x509"
 	"fmt"
 	"maps"
@@ -8,22 +9,27 @@ import (
 	"slices"
 	"sync"
 	"syscall"
+	"time"
 
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/systable"
 )
 
 // identity is the other end of a connection, with what is needed to check it again.
 type identity struct {
 	caller.Caller
 	chains [][]*x509.Certificate // of a user, each from its certificate to a root
+	shown  []*x509.Certificate   // of a node, as it has sent them
+	since  time.Time             // of the connection
 }
 
 // account returns the name under which a connection counts against maxConnections.
 func (id identity) account(raw net.Conn) string {
 	if id.Kind == caller.Anonymous {
-		return "host " + hostOf(raw)
+		return "host " + caller.Network(raw.RemoteAddr().String()).String()
 	}
 	return id.String()
 }
@@ -36,10 +42,15 @@ type connections struct {
 	nodeHosts map[string]bool // hosts at which a node has authenticated since the start
 }
 
-func (s *connections) hasNodeAt(host string) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return s.nodeHosts[host]
+// Origin returns the name under which limits count a new connection, and whether a node has authenticated at its address. Such an address is counted
+// alone, so that other machines of its network cannot use up its share.
+func (c *Credentials) Origin(raw net.Conn) (host string, node bool) {
+	c.conns.mu.Lock()
+	defer c.conns.mu.Unlock()
+	if host := hostOf(raw); c.conns.nodeHosts[host] {
+		return host, true
+	}
+	return caller.Network(raw.RemoteAddr().String()).String(), false
 }
 
 // track adds a connection. It checks the identity afterwards, so that no change between the handshake and a review is missed.
@@ -55,6 +66,7 @@ func (c *Credentials) track(raw net.Conn, id identity) error {
 		return fmt.Errorf("%s has %d connections already", account, maxConnections)
 	}
 	s.count[account]++
+	id.since = c.cfg.Now()
 	s.open[raw] = id
 	if id.Kind == caller.Node {
 		s.nodeHosts[hostOf(raw)] = true
@@ -81,6 +93,30 @@ func (c *Credentials) review() {
 		}
 		s.forget(raw)
 	}
+}
+
+// closeUnrecorded closes the connections of nodes that are still known only by their certificates after recordWait, unless `sys` has their records.
+func (c *Credentials) closeUnrecorded(ctx context.Context, sys systable.KV) error {
+	c.conns.mu.Lock()
+	open := maps.Clone(c.conns.open)
+	c.conns.mu.Unlock()
+	maps.DeleteFunc(open, func(_ net.Conn, id identity) bool {
+		return id.Kind != caller.Node || c.cfg.Now().Sub(id.since) < recordWait || c.cfg.Registry.Record(id.Node).GetPublicKey() != nil
+	})
+	if len(open) == 0 {
+		return nil
+	}
+	nodes, err := systable.Nodes(ctx, sys)
+	if err != nil {
+		return err
+	}
+	for raw, id := range open {
+		if !slices.ContainsFunc(nodes, func(n *metapb.NodeRecord) bool { return n.NodeId == uint64(id.Node) }) && raw.Close() == nil {
+			c.cfg.Logger.Warn("closed the connection of a node that has a certificate, but no record: the CA may be stolen",
+				"host", hostOf(raw), "peer", id.Node, "remedy", "cairn ca rotate --now")
+		}
+	}
+	return nil
 }
 
 func (s *connections) forget(raw net.Conn) {
@@ -111,8 +147,13 @@ func isClosed(c net.Conn) bool {
 func (c *Credentials) check(id identity) error {
 	switch id.Kind {
 	case caller.Node:
-		if liveness.IsFinal(c.cfg.Registry.Record(id.Node).GetState()) {
+		r := c.cfg.Registry.Record(id.Node)
+		if liveness.IsFinal(r.GetState()) {
 			return fmt.Errorf("%s was removed from the cluster", id.Node)
+		}
+		if string(r.GetPublicKey()) != id.Key { // only its certificate vouches for it
+			_, err := c.identify(id.shown)
+			return err
 		}
 	case caller.Joiner:
 		// A caller that has just joined must receive its response, even if it has replaced a node and so ended the token.

@@ -37,6 +37,8 @@ const (
 
 	// reviewInterval is how often open connections are checked for expired certificates, and the operator's files for changes.
 	reviewInterval = time.Second
+	// recordWait is how long a connected node may lack a record in `sys`. Only a founder does, until it has announced itself.
+	recordWait = time.Minute
 	// syncInterval is how often a node reads the records, in case it has missed a call of Sync. After a failure it starts at syncRetry.
 	syncInterval = 5 * time.Second
 	syncRetry    = 50 * time.Millisecond

@@ -42,7 +42,7 @@ func (v *view) peerConfig() *tls.Config {
 // identify returns the node that owns a chain's key. The node may have been removed.
 func (c *Credentials) identify(chain []*x509.Certificate) (identity, error) {
 	key := chain[0].RawSubjectPublicKeyInfo
-	id := identity{Caller: caller.Caller{Kind: caller.Node, Key: string(key)}}
+	id := identity{Caller: caller.Caller{Kind: caller.Node, Key: string(key)}, shown: chain}
 	if r := c.owner(key); r != nil {
 		id.Node = base.NodeID(r.NodeId)
 		return id, nil

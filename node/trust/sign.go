@@ -1,6 +1,7 @@
 package trust
 
 import (
+	"bytes"
 	"context"
 	"crypto/x509"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/systable"
 )
 
 // unseal returns the CA that signs, if this node holds its key.
@@ -97,6 +99,9 @@ func (a *Authority) Sign(ctx context.Context, req *trustpb.SignRequest) (*trustp
 	ttl := time.Duration(req.TtlMicros) * time.Microsecond
 	template := pki.UserTemplate(req.User, a.now(), ttl)
 	if req.NodeId != 0 {
+		if err := a.checkNodeKey(ctx, base.NodeID(req.NodeId), req.PublicKey); err != nil {
+			return nil, err
+		}
 		template = pki.NodeTemplate(a.creds.cfg.Identity().ClusterId, base.NodeID(req.NodeId), req.Hosts, a.now(), ttl)
 	}
 	der, err := ca.Sign(template, key)
@@ -108,4 +113,23 @@ func (a *Authority) Sign(ctx context.Context, req *trustpb.SignRequest) (*trustp
 		resp.Chain = append(resp.Chain, later.CrossSigned)
 	}
 	return resp, nil
+}
+
+// checkNodeKey returns an error unless key is that of a member. This node needs no record, because a founder has none at first.
+func (a *Authority) checkNodeKey(ctx context.Context, node base.NodeID, key []byte) error {
+	if own, _ := a.creds.PublicKeys(); node == a.creds.self() && bytes.Equal(key, own) {
+		return nil
+	}
+	kv, err := systable.Get(ctx, a.cluster, systable.NodeKey(uint64(node)))
+	if err != nil {
+		return err
+	}
+	r := &metapb.NodeRecord{}
+	if err := systable.Decode(kv, r); err != nil {
+		return err
+	}
+	if !bytes.Equal(r.PublicKey, key) || liveness.IsFinal(r.State) {
+		return status.Errorf(codes.FailedPrecondition, "%s is not a member with this key", node)
+	}
+	return nil
 }

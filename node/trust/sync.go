@@ -58,7 +58,7 @@ func (a *Authority) syncAndMaintain() error {
 	if _, err := a.Sync(ctx, nil); err != nil {
 		return err
 	}
-	return a.maintain(ctx)
+	return errors.Join(a.creds.closeUnrecorded(ctx, a.cluster), a.maintain(ctx))
 }
 
 // Sync implements trustpb.SignerServer.

@@ -26,8 +26,9 @@ func newSlots() slots {
 	return slots{all: make(chan struct{}, maxHandshakes), mu: new(sync.Mutex), hosts: make(map[string]*hostSlots)}
 }
 
-// acquire waits for a slot until ctx ends. The hosts of nodes need none of the shared ones, so that a flood cannot keep the nodes apart.
-func (s slots) acquire(ctx context.Context, host string, node bool) (release func(), err error) {
+// acquire waits for a slot of a host until ctx ends. share does the same for a slot of all hosts; it is called after the ClientHello, so that
+// a stalled socket holds none. release frees both.
+func (s slots) acquire(ctx context.Context, host string) (share func() error, release func(), err error) {
 	s.mu.Lock()
 	h := s.hosts[host]
 	if h == nil {
@@ -47,20 +48,20 @@ func (s slots) acquire(ctx context.Context, host string, node bool) (release fun
 			delete(s.hosts, host)
 		}
 	}
-	needed := []chan struct{}{h.taken, s.all}
-	if node {
-		needed = needed[:1]
-	}
-	for _, slot := range needed {
+	take := func(slot chan struct{}) error {
 		select {
 		case slot <- struct{}{}:
 			held = append(held, slot)
+			return nil
 		case <-ctx.Done():
-			release()
-			return nil, errBusy
+			return errBusy
 		}
 	}
-	return release, nil
+	if err := take(h.taken); err != nil {
+		release()
+		return nil, nil, err
+	}
+	return func() error { return take(s.all) }, release, nil
 }
 
 // complaints keeps repeated failures out of the log.

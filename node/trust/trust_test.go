@@ -9,10 +9,12 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"strconv"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -23,6 +25,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/router/routertest"
+	"github.com/cairndb/cairn/node/systable"
 )
 
 const testCluster = 0xc1
@@ -308,24 +312,107 @@ func TestHandshakeSlots(t *testing.T) {
 	var held []func()
 	fill := func(host string) {
 		for range maxHostHandshakes {
-			held = append(held, must(s.acquire(t.Context(), host, false)))
+			share, release, err := s.acquire(t.Context(), host)
+			must(0, errors.Join(err, share()))
+			held = append(held, release)
 		}
-		if _, err := s.acquire(ended, host, true); !errors.Is(err, errBusy) {
+		if _, _, err := s.acquire(ended, host); !errors.Is(err, errBusy) {
 			t.Fatalf("one more handshake of host %s: got %v, want %v", host, err, errBusy)
 		}
 	}
 	for host := range maxHandshakes / maxHostHandshakes {
 		fill(strconv.Itoa(host))
 	}
-	if _, err := s.acquire(ended, "client", false); !errors.Is(err, errBusy) {
+	waiting, giveUp := context.WithCancel(t.Context())
+	share, release, err := s.acquire(waiting, "client")
+	must(0, err)
+	giveUp()
+	if err := share(); !errors.Is(err, errBusy) {
 		t.Errorf("client during a flood: got %v, want %v", err, errBusy)
 	}
-	held = append(held, must(s.acquire(t.Context(), "node", true)))
+	held = append(held, release)
 	for _, release := range held {
 		release()
 	}
 	if len(s.all)+len(s.hosts) != 0 {
 		t.Errorf("%d slots and %d hosts are left, want none", len(s.all), len(s.hosts))
+	}
+}
+
+// remoteConn is a connection from an address.
+type remoteConn struct {
+	net.Conn
+	address string
+}
+
+func (c remoteConn) RemoteAddr() net.Addr {
+	return net.TCPAddrFromAddrPort(netip.MustParseAddrPort(c.address))
+}
+
+func TestStalledHandshakeHoldsNoSharedSlot(t *testing.T) {
+	n := newNode(t, 1, newCA(1), Options{})
+	near, far := net.Pipe()
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		_, _, _ = n.AcceptTLS(t.Context(), remoteConn{near, "[2001:db8::1]:1"})
+		_ = near.Close()
+	})
+	_, _ = far.Write([]byte{0x16}) // returns when the handshake has read it
+	if len(n.slots.all) != 0 {
+		t.Error("the first byte of a handshake has taken a shared slot")
+	}
+	_ = far.Close()
+	wg.Wait()
+	n.conns.nodeHosts = map[string]bool{"2001:db8::3": true}
+	for address, want := range map[string]string{"[2001:db8::1]:1": "2001:db8::", "[2001:db8::2]:1": "2001:db8::", "[2001:db8::3]:1": "2001:db8::3"} {
+		if got, _ := n.Origin(remoteConn{address: address}); got != want {
+			t.Errorf("%s is counted as %s, want %s", address, got, want)
+		}
+	}
+}
+
+func TestNodeWithoutRecordEndsWithItsCA(t *testing.T) {
+	ca := newCA(1)
+	n, member, forged := newNode(t, 1, ca, Options{}), newNode(t, 2, ca, Options{}), newNode(t, 99, ca, Options{})
+	for _, peer := range []*testNode{member, forged} {
+		_, _, errAccept, errDial := n.connect(t, peer.dial)
+		must(0, errors.Join(errAccept, errDial))
+	}
+	if n.review(); len(n.conns.open) != 2 {
+		t.Fatalf("got %d connections of nodes whose records are not known yet, want 2", len(n.conns.open))
+	}
+	n.known = registry{member.record(0)}
+	n.set(func(v *view) { v.state.Trust.Authorities[0].Certificate = newCA(2).Certificate.Raw })
+	if n.review(); n.conns.count["node 2"] != 1 || n.conns.count["node 99"] != 0 {
+		t.Errorf("after a new CA: got the connections %v, want only that of node 2", n.conns.count)
+	}
+}
+
+func TestRecordsInSysDecide(t *testing.T) {
+	ca, c := newCA(1), routertest.New(t, 1, func(*routertest.Node) {})
+	n, member, forged := newNode(t, 1, ca, Options{}), newNode(t, 2, ca, Options{}), newNode(t, 99, ca, Options{})
+	must(c.Nodes[1].Put(c.Context(), base.KeyspaceSys, string(systable.NodeKey(2)), string(routertest.Encode(member.record(0)))))
+	a := NewAuthority(n.Credentials, c.Nodes[1].Router, 0)
+	defer a.Stop()
+	must(0, a.found(c.Context()))
+	for _, want := range []struct {
+		id    uint64
+		owner *testNode
+		ok    bool
+	}{{1, n, true}, {2, member, true}, {99, forged, false}, {2, forged, false}, {1, forged, false}} {
+		_, err := a.Sign(c.Context(), &trustpb.SignRequest{NodeId: want.id, PublicKey: want.owner.record(0).PublicKey, TtlMicros: 1e6})
+		if (err == nil) != want.ok {
+			t.Errorf("signing the key of %s for node %d: got %v, want success: %v", want.owner.self(), want.id, err, want.ok)
+		}
+	}
+	for _, peer := range []*testNode{member, forged} {
+		_, _, errAccept, errDial := n.connect(t, peer.dial)
+		must(0, errors.Join(errAccept, errDial))
+	}
+	n.skew = recordWait
+	must(0, n.closeUnrecorded(c.Context(), a.cluster))
+	if n.review(); n.conns.count["node 2"] != 1 || n.conns.count["node 99"] != 0 {
+		t.Errorf("got the connections %v, want only that of node 2", n.conns.count)
 	}
 }
 
