@@ -37,7 +37,7 @@ If a lost node can still start with its store, start it instead: then nothing is
 
   1. cairn recover plan   compares the surviving replicas, shows which writes may be lost, and writes a plan. It changes nothing.
   2. cairn recover apply  applies the plan to the store of a stopped node. Run it on each node that the plan names.
-  3. cairn node rm        removes each lost node. Until then, whoever has its disk is still a member.`,
+  3. cairn node rm        removes each lost node. Until then, its disk still has the rights of a member.`,
 	}
 	c.AddCommand(newRecoverPlan(e), newRecoverApply(e))
 	return c
