@@ -27,7 +27,7 @@ func startSecure(t *testing.T, nodes int) (*cairntest.Cluster, []*node.Config) {
 // awaitOutput repeats a command until its output or its errors have a text.
 func awaitOutput(t *testing.T, text string, args ...string) {
 	t.Helper()
-	for deadline, tick := time.Now().Add(time.Minute), time.Tick(100 * time.Millisecond); ; <-tick {
+	for deadline, tick := time.Now().Add(time.Minute), time.Tick(100*time.Millisecond); ; <-tick {
 		stdout, stderr, _ := cairn(t, nil, args...)
 		if strings.Contains(stdout+stderr, text) {
 			return
@@ -70,7 +70,7 @@ func awaitLog(t *testing.T, cfg node.Config, texts ...string) string {
 		t.Fatal(err)
 	}
 	defer func() { _ = n.Stop(context.Background()) }()
-	for deadline, tick := time.Now().Add(time.Minute), time.Tick(20 * time.Millisecond); ; <-tick {
+	for deadline, tick := time.Now().Add(time.Minute), time.Tick(20*time.Millisecond); ; <-tick {
 		log, err := os.ReadFile(f.Name())
 		if !slices.ContainsFunc(texts, func(text string) bool { return !strings.Contains(string(log), text) }) {
 			return string(log)
