@@ -42,17 +42,17 @@ func locality(tiers []*metapb.LocalityTier) string {
 // nextBatch chooses the next nodes among the candidates, in their order of preference, and names the stage. It completes one failure domain before it starts
 // another.
 func nextBatch(r *metapb.Rollout, scope, candidates []uint64, domains map[uint64]string) (batch []uint64, stage string) {
-	begun := map[string]bool{}
+	started := map[string]bool{}
 	for _, id := range r.Passed {
-		begun[domains[id]] = true
+		started[domains[id]] = true
 	}
-	domain := domains[candidates[max(0, slices.IndexFunc(candidates, func(id uint64) bool { return begun[domains[id]] }))]]
+	domain := domains[candidates[max(0, slices.IndexFunc(candidates, func(id uint64) bool { return started[domains[id]] }))]]
 	inDomain := func(id uint64) bool { return domains[id] == domain }
 	batch = filter(candidates, inDomain)
 	limit, stage := maxBatch, "rollback"
 	if !r.Reverting {
 		firstDomain := len(r.Passed)
-		if len(begun) == 0 || len(begun) == 1 && begun[domain] {
+		if len(started) == 0 || len(started) == 1 && started[domain] {
 			firstDomain += len(batch)
 		}
 		sizes := make([]int, len(r.Policy.Stages), len(r.Policy.Stages)+1)

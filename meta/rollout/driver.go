@@ -153,7 +153,7 @@ func (d *Driver) targets(now base.Instant, id uint64) *metapb.Targets {
 		r, m := op.Rollout, d.rollouts[op.OpId]
 		t.Rollouts = append(t.Rollouts, &metapb.RolloutProgress{OpId: op.OpId, Generation: op.Generation, Waiting: m.waiting})
 		told := has(op.Nodes, id) && r.Phase != reserved
-		// A node has the new version if it has passed, or is told now. During a rollback, being told takes it away again.
+		// Nodes that have passed, and the batch, get the new version. During a rollback the batch is among the passed nodes, and gets the stable one.
 		if r.Kind == config && has(r.Passed, id) != told {
 			doc := t.Documents[slices.IndexFunc(t.Documents, func(t *metapb.DocumentTarget) bool { return t.Name == r.Document })]
 			doc.Version, doc.OpId = r.To, op.OpId

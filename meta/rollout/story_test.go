@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/meta/rollout"
 )
 
-// TestStories runs the dialogues in testdata/stories, under the invariants of rules_test.go. A dialogue is `cluster nodes=N`, which starts anew, or `do`, followed
+// TestStories runs the dialogues in testdata/stories, under the invariants of rules_test.go. A dialogue is `cluster nodes=N`, which creates a new cluster, or `do`, followed
 // by one action per line (see act). It prints what happened, and what the rollouts then wait for.
 func TestStories(t *testing.T) {
 	datadriven.Walk(t, "testdata/stories", func(t *testing.T, path string) {

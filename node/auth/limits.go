@@ -66,7 +66,7 @@ const (
 
 // Audit.
 const (
-	// repeatInterval is how often the same refusal of the same caller is recorded. rememberedRefusals limits the refusals that are told apart.
+	// repeatInterval is how often the same refusal of the same caller is recorded. rememberedRefusals limits the distinct refusals that a node tracks.
 	repeatInterval     = time.Minute
 	rememberedRefusals = 1 << 12
 	// After auditBurst records, refusals and the events of calls are limited to one per auditInterval. A flood then needs hours to push the other
