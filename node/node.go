@@ -223,7 +223,8 @@ func (n *Node) newMember() (*member, error) {
 	}
 	m.store, err = store.New(store.Config{
 		Engine: n.disk.Engine, Node: self, Incarnation: n.disk.Incarnation(), Seed: n.disk.Start().Id, Loops: n.cfg.Loops, Clock: n.faults.clock,
-		SupportInterval: n.cfg.SupportInterval, SupportDuration: n.cfg.SupportDuration, OnFatal: n.fail, Logger: log,
+		SupportInterval: n.cfg.SupportInterval, SupportDuration: n.cfg.SupportDuration, ClusterVersion: base.ClusterVersion(id.ClusterVersion),
+		OnFatal: n.fail, Logger: log,
 	})
 	if err != nil {
 		return nil, err

@@ -204,7 +204,7 @@ func (n *Node) newDelivery(m *member) *delivery.Delivery {
 		})
 	}
 	return delivery.New(delivery.Config{
-		Incarnation: n.disk.Incarnation(), StoreDir: n.cfg.StoreDir, Receivers: receivers, Process: n.cfg.Process, Host: deliveryHost{m.shards, n},
+		Incarnation: n.disk.Incarnation(), StoreDir: n.cfg.StoreDir, Receivers: receivers, Process: n.cfg.Process, Host: deliveryHost{m.shards, n, m.store},
 		Sys: m.router, Events: m.events, Logger: n.cfg.Logger,
 	})
 }
@@ -212,7 +212,8 @@ func (n *Node) newDelivery(m *member) *delivery.Delivery {
 // deliveryHost implements delivery.Host.
 type deliveryHost struct {
 	*shards.Shards
-	n *Node
+	n     *Node
+	store *store.Store
 }
 
 // OwnRecord implements delivery.Host. The configuration is newer than the stored record, but the cluster has the last word on a default name.
@@ -225,4 +226,10 @@ func (h deliveryHost) OwnRecord() *metapb.NodeRecord {
 }
 
 // SetClusterVersion implements delivery.Host.
-func (h deliveryHost) SetClusterVersion(v base.Version) error { return h.n.disk.SetClusterVersion(v) }
+func (h deliveryHost) SetClusterVersion(v base.Version) error {
+	err := h.n.disk.SetClusterVersion(v)
+	if err == nil {
+		h.store.SetClusterVersion(v)
+	}
+	return err
+}

@@ -132,6 +132,8 @@ type Admin struct {
 	// KeepAwake delays hibernation as if the replica had been used, without waking a quiescent leader. It wakes a hibernated
 	// replica, so that state which only a leader has, such as its lease, can be queried.
 	KeepAwake bool
+	// Truncate truncates the log up to this index, as far as it is applied and, on a leader, as far as all followers have it. It wakes nothing.
+	Truncate uint64
 }
 
 // ReceivedSnapshot is a MsgSnap with the token of its staged data.
@@ -154,8 +156,9 @@ type SnapshotSent struct {
 
 // Effects are the outputs of a step. The driver owns the slices and what they point to until the next Step. Its duties:
 //
-//  1. Write Appends, in order, as one atomic batch, start the sync, and report Seq in Durable when the batch is on
-//     disk. Batches become durable in the order of Seq, and must be readable through the LogStore before the next Step.
+//  1. Write Appends, in order, as one batch, start the sync, and report Seq in Durable when the batch is on disk. A
+//     crash may keep the rest of a batch without its entries, but not the reverse, and no commit index without them.
+//     Batches become durable in the order of Seq, and must be readable through the LogStore before the next Step.
 //     Do not act on an Append with Snapshot or Destroy before it is durable, and finish the range's pending Applies
 //     before writing one. After installing a snapshot, report Applied with its index and the new descriptor, before the
 //     Durable of its batch. After a Destroy, report nothing more about the old replica: a new one may exist.
@@ -211,8 +214,9 @@ type Append struct {
 	// Entries are appended. Existing entries from Entries[0].Index to OldLast are deleted.
 	Entries []*raftpb.Entry
 	OldLast uint64
-	// Truncate, if not nil, deletes the log up to and including Index, and stores the truncated state.
+	// Truncate, if not nil, deletes the log up to and including Index, and stores the truncated state. The log began at OldFirst.
 	Truncate *TruncatedState
+	OldFirst uint64
 	// Destroy, if not 0, deletes all data of the replica and stores this tombstone: this node never again accepts a
 	// replica of the range with a lower ID.
 	Destroy base.ReplicaID

@@ -22,8 +22,8 @@ const (
 	maxInflightMessages = 256
 	maxInflightBytes    = 16 << 20
 	// logKeepEntries and logKeepBytes limit the applied entries that remain in the log, so that a follower that was briefly away catches up from the
-	// log instead of a snapshot. The number of entries is etcd's default (SnapshotCatchUpEntries). The size is half a memtable, so that most entries
-	// are deleted before they reach an sstable.
+	// log instead of a snapshot. The number of entries is etcd's default (SnapshotCatchUpEntries). The size is a sixth of the log segments, so that
+	// most entries are truncated before they reach the engine.
 	logKeepEntries = 5_000
 	logKeepBytes   = 8 << 20
 	// recentEntriesBytes limits the applied entries that a range caches for followers that are slightly behind: some hundred entries, or a few

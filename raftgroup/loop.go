@@ -258,6 +258,9 @@ func (l *Loop) admin(a *Admin) {
 	case a.Subsumed != nil:
 		l.subsume(a.Range, a.Subsumed.Descriptor, a.Subsumed.Tombstone)
 		return
+	case a.Truncate != 0:
+		l.truncateEarly(l.groups[a.Range], a.Truncate)
+		return
 	}
 	hibernated := l.hibernated[a.Range] != nil
 	g := l.group(a.Range)

@@ -105,9 +105,22 @@ func (l *Loop) truncate(g *group) {
 		})
 		to = max(to, floor)
 	}
-	if to <= g.log.truncated.Index {
+	l.emitTruncate(g, to)
+}
+
+// truncateEarly carries out Admin.Truncate. g may be nil.
+func (l *Loop) truncateEarly(g *group, to uint64) {
+	if g == nil {
 		return
 	}
-	ts := g.log.truncate(to)
-	l.eff.Appends = append(l.eff.Appends, Append{Range: g.id, Truncate: &ts})
+	if g.role == raft.StateLeader {
+		g.rawNode.WithProgress(func(_ uint64, _ raft.ProgressType, p tracker.Progress) { to = min(to, p.Match) })
+	}
+	l.emitTruncate(g, min(to, g.applied))
+}
+
+func (l *Loop) emitTruncate(g *group, to uint64) {
+	if first := g.log.truncated.Index + 1; to >= first {
+		l.eff.Appends = append(l.eff.Appends, Append{Range: g.id, Truncate: new(g.log.truncate(to)), OldFirst: first})
+	}
 }

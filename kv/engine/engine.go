@@ -128,6 +128,9 @@ type Engine interface {
 	OpenFile(path string) (File, error)
 	RemoveAll(path string) error
 
+	// Segments returns the directory of the log segments, on the engine's file system. A crash treats its files independently of the batches.
+	Segments() SegmentDir
+
 	// Flush writes the memtables to disk. Size estimates the disk usage of a span in bytes.
 	Flush() error
 	Size(Span) (uint64, error)
@@ -140,7 +143,7 @@ type Engine interface {
 	Close() error
 }
 
-// File is a file in the staging directory.
+// File is a file in the staging directory, or a log segment.
 type File interface {
 	io.ReaderAt
 	io.WriterAt
@@ -164,9 +167,9 @@ type TableWriter interface {
 
 // Metrics are the engine's counters since it was opened. They are for operators; replicated logic must not depend on them.
 type Metrics struct {
-	Syncs           uint64 // of the write-ahead log
-	BytesWritten    uint64 // to the log and to tables
-	DiskBytes       uint64
+	Syncs           uint64 // of the write-ahead log and the log segments
+	BytesWritten    uint64 // to both, and to tables
+	DiskBytes       uint64 // without the log segments, whose size is bounded
 	LiveBytes       uint64 // part of DiskBytes: estimated size without overwritten and deleted data
 	MemtableBytes   uint64
 	BlockCacheBytes uint64

@@ -12,16 +12,17 @@ import (
 // Mem is the in-memory counterpart of Pebble. It is deterministic and has an explicit journal of unsynced batches: a crash keeps all synced data
 // and any prefix of the journal. Its methods are safe for concurrent use. It starts no goroutine.
 type Mem struct {
-	mu      sync.Mutex
-	visible *btree.BTreeG[item] // state that readers see
-	durable *btree.BTreeG[item] // synced state
-	version uint64              // number of changes of visible
-	journal [][]op              // committed but unsynced batches, in order
-	first   uint64              // sequence number of journal[0]
-	files   map[string]*memFile
-	syncs   uint64
-	bytes   uint64
-	closed  bool
+	mu       sync.Mutex
+	visible  *btree.BTreeG[item] // state that readers see
+	durable  *btree.BTreeG[item] // synced state
+	version  uint64              // number of changes of visible
+	journal  [][]op              // committed but unsynced batches, in order
+	first    uint64              // sequence number of journal[0]
+	files    map[string]*memFile
+	segments map[uint64]*memSegment
+	syncs    uint64
+	bytes    uint64
+	closed   bool
 
 	shared *btree.BTreeG[item] // immutable copy of visible for iterators and snapshots; nil if outdated
 }
@@ -50,10 +51,11 @@ func newTree() *btree.BTreeG[item] {
 
 // NewMem returns an empty engine.
 func NewMem() *Mem {
-	return &Mem{visible: newTree(), durable: newTree(), files: make(map[string]*memFile)}
+	return &Mem{visible: newTree(), durable: newTree(), files: make(map[string]*memFile), segments: make(map[uint64]*memSegment)}
 }
 
-// Crash returns an engine with the state after a crash that kept the first keep unsynced batches. m is unchanged.
+// Crash returns an engine with the state after a crash that kept the first keep unsynced batches. keep also determines how unsynced writes to
+// log segments are torn; with 0 they are lost. m is unchanged.
 func (m *Mem) Crash(keep int) *Mem {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -63,6 +65,9 @@ func (m *Mem) Crash(keep int) *Mem {
 		applyOps(n.durable, ops)
 	}
 	n.visible = n.durable.Copy()
+	for number, f := range m.segments {
+		n.segments[number] = f.crash(n, keep)
+	}
 	return n
 }
 

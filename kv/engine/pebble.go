@@ -71,7 +71,8 @@ type Pebble struct {
 	db    *pebble.DB
 	cache *pebble.Cache
 	lock  *pebble.Lock
-	syncs atomic.Uint64
+
+	syncs, segmentBytes atomic.Uint64
 
 	// excising blocks new snapshots during an ingestion. Pebble determines the snapshots affected by an excision when it starts, and panics
 	// if one was made later.
@@ -179,6 +180,8 @@ func (p *Pebble) options() *pebble.Options {
 		EventListener:           p.listener(),
 
 		MemTableStopWritesThreshold: memtables,
+		// The WAL is rarely synced. Without this, the sync at its end would block commits while a whole memtable is written.
+		WALBytesPerSync: StagedWriteOut,
 	}
 	for i := range opts.Levels {
 		opts.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
@@ -254,7 +257,7 @@ func (p *Pebble) Metrics() Metrics {
 		m.BlobFiles.Local.ZombieSize + m.Table.Garbage.PointDeletionsBytesEstimate + m.Table.Garbage.RangeDeletionsBytesEstimate
 	return Metrics{
 		Syncs:           p.syncs.Load(),
-		BytesWritten:    m.WAL.BytesWritten + total.TableBytesFlushed + total.TableBytesCompacted + total.TableBytesIngested,
+		BytesWritten:    p.segmentBytes.Load() + m.WAL.BytesWritten + total.TableBytesFlushed + total.TableBytesCompacted + total.TableBytesIngested,
 		DiskBytes:       disk,
 		LiveBytes:       disk - min(disk, garbage),
 		MemtableBytes:   m.MemTable.Size,

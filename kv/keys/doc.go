@@ -1,7 +1,8 @@
 // Package keys defines the layout of the engine's key space. All keys are ordered bytewise.
 //
-//	0x01 …                                      store: identity, incarnation, address book, consent, starts of other nodes
-//	0x02 'l' <range> …                          per range, unreplicated: HardState, truncated state, raft log
+//	0x01 …                                      store: identity, incarnation, address book, consent, starts of other nodes, log segments
+//	0x02 'd' <range>                            position in the log segments before which the range's entries are obsolete
+//	0x02 'l' <range> …                          per range, unreplicated: HardState, truncated state, old log entries
 //	0x02 'r' <range>                            the id of the range's replica on this node
 //	0x02 't' <range>                            tombstone: replicas with lower ids must not be created here again
 //	0x03 <range> …                              per range, replicated: descriptor, applied index, counters, client leases

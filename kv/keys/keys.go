@@ -22,7 +22,9 @@ const (
 	storeLineage     = 'l'
 	storeSeen        = 's'
 	storeOutdated    = 'o'
+	storeSegments    = 'g'
 
+	raftDiscarded = 'd'
 	raftLocal     = 'l'
 	raftReplicaID = 'r'
 	raftShardCopy = 's'
@@ -61,6 +63,9 @@ func StoreLineage() []byte { return []byte{prefixStore, storeLineage} }
 
 // StoreOutdated is the key of the reason why the store must not be used: it is an old copy.
 func StoreOutdated() []byte { return []byte{prefixStore, storeOutdated} }
+
+// StoreSegments is the key of the numbers of the first and the last log segment.
+func StoreSegments() []byte { return []byte{prefixStore, storeSegments} }
 
 // StoreSeen is the key of the latest metapb.Start of another node that connected to this one.
 func StoreSeen(n base.NodeID) []byte {
@@ -117,6 +122,10 @@ func RaftLogSpan(r base.RangeID) Span {
 func UnreplicatedSpan(r base.RangeID) Span {
 	return Span{raftKey(raftLocal, r, 0), prefixEnd(raftKey(raftLocal, r, 0))}
 }
+
+// RaftDiscarded is the key of the position in the log segments before which all entries of a range are obsolete. Like the tombstone, it
+// outlives the replica.
+func RaftDiscarded(r base.RangeID) []byte { return raftKey(raftDiscarded, r, 0) }
 
 // RaftReplicaID is the key of the id of the range's replica in this store.
 func RaftReplicaID(r base.RangeID) []byte { return raftKey(raftReplicaID, r, 0) }

@@ -61,6 +61,8 @@ func parseRaft(s string) []byte {
 		return raftKey(raftLocal, r, 0)
 	case what == "replica":
 		return RaftReplicaID(r)
+	case what == "discarded":
+		return RaftDiscarded(r)
 	case what == "shardcopy":
 		return RaftShardCopy(r)
 	case what == "tombstone":

@@ -53,6 +53,8 @@ func storeName(b byte) string {
 		return "lineage"
 	case storeOutdated:
 		return "outdated"
+	case storeSegments:
+		return "segments"
 	}
 	return ""
 }
@@ -68,6 +70,8 @@ func prettyRaft(k []byte) string {
 	switch {
 	case k[1] == raftReplicaID && len(k) == 10:
 		return fmt.Sprintf("/raft/%d/replica", r)
+	case k[1] == raftDiscarded && len(k) == 10:
+		return fmt.Sprintf("/raft/%d/discarded", r)
 	case k[1] == raftShardCopy && len(k) == 10:
 		return fmt.Sprintf("/raft/%d/shardcopy", r)
 	case k[1] == raftTombstone && len(k) == 10:

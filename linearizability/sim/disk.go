@@ -8,6 +8,8 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/engine/enginetest"
 	"github.com/cairndb/cairn/kv/keys"
+	"github.com/cairndb/cairn/kv/segments"
+	"github.com/cairndb/cairn/node/store"
 )
 
 // disk is the storage that survives a process.
@@ -21,12 +23,39 @@ type disk interface {
 }
 
 // mapDisk is an ordered map that tracks unsynced data.
-type mapDisk struct{ eng *engine.Mem }
+type mapDisk struct {
+	eng *engine.Mem
+	// logged has the entries in the log segments, up to the position scanned.
+	logged  map[rangeIndex]loggedEntry
+	scanned segments.Position
+}
+
+type loggedEntry struct{ term, segment uint64 }
+
+// inSegments returns the term of the latest entry at an index in the synced log segments, or 0.
+func (d *mapDisk) inSegments(at rangeIndex) (term uint64) {
+	if d.logged == nil {
+		d.logged = make(map[rangeIndex]loggedEntry)
+	}
+	dir := d.eng.Segments()
+	// An error leaves entries out, and so fails the rule that asks for them.
+	d.scanned, _ = segments.Follow(dir, d.scanned, func(ref segments.Ref, raw []byte) error {
+		id, entries, err := store.DecodeRecord(raw)
+		for _, e := range entries {
+			d.logged[rangeIndex{id, e.GetIndex()}] = loggedEntry{e.GetTerm(), ref.At.Segment()}
+		}
+		return err
+	})
+	if _, err := dir.Open(d.logged[at].segment); err != nil {
+		return 0
+	}
+	return d.logged[at].term
+}
 
 func (d *mapDisk) open() (engine.Engine, error) { return d.eng, nil }
 
 func (d *mapDisk) crash(r *base.Rand, lose int64) error {
-	d.eng = d.image(r, lose)
+	*d = mapDisk{eng: d.image(r, lose)}
 	return nil
 }
 
@@ -103,6 +132,35 @@ func (f *faultyEngine) NewBatch() engine.Batch {
 // NewIndexedBatch implements engine.Engine.
 func (f *faultyEngine) NewIndexedBatch() engine.Batch {
 	return &faultyBatch{Batch: f.Engine.NewIndexedBatch(), engine: f, applies: true}
+}
+
+// Segments implements engine.Engine.
+func (f *faultyEngine) Segments() engine.SegmentDir { return faultySegments{f.Engine.Segments(), f} }
+
+type faultySegments struct {
+	engine.SegmentDir
+	engine *faultyEngine
+}
+
+// OpenWritable implements engine.SegmentDir.
+func (d faultySegments) OpenWritable(n uint64) (engine.File, error) {
+	f, err := d.SegmentDir.OpenWritable(n)
+	return faultySegment{f, d.engine}, err
+}
+
+type faultySegment struct {
+	engine.File
+	engine *faultyEngine
+}
+
+// WriteAt implements engine.File. A crash after it tears the write.
+func (f faultySegment) WriteAt(b []byte, off int64) (int, error) {
+	f.engine.point("before append")
+	if f.engine.err != nil {
+		return 0, f.engine.err
+	}
+	defer f.engine.point("after append")
+	return f.File.WriteAt(b, off)
 }
 
 // Ingest implements engine.Engine.

@@ -71,8 +71,18 @@ func Draw(seed uint64, only Only) *Plan {
 	drawCopies(r, p, only)
 	drawShards(r, p, only)
 	drawRollouts(p, only)
+	drawLogFormats(p)
 	sort.SliceStable(p.Faults, func(i, j int) bool { return p.Faults[i].At < p.Faults[j].At })
 	return p
+}
+
+// drawLogFormats lets most plans use the new log formats, some of them only from the middle of the run. It draws from a stream of its own.
+func drawLogFormats(p *Plan) {
+	r := base.NewRand(mix(p.Seed + 1<<40))
+	p.SegmentBytes = []int{0, 128, 128, 512, 512, 2048, 2048, 8192}[r.Int63n(8)]
+	if r.Int63n(4) == 0 {
+		p.FinalizeAt = between(r, 0, p.Length)
+	}
 }
 
 // drawWatches replaces some workloads by watches and locks.

@@ -134,7 +134,7 @@ func (n *node) start() {
 	p.store, err = store.New(store.Config{
 		Engine: p.eng, Node: n.id, Incarnation: n.incarnation, Loops: 1, Seed: n.rand.Uint64(),
 		Clock: func() base.Instant { return n.clock.read(w.now) }, LogKeepEntries: uint64(w.plan.LogKeep), HibernateAfter: w.plan.HibernateAfter, DeleteBytes: deleteBytes,
-		OnFatal: p.fatal,
+		SegmentBytes: w.plan.SegmentBytes, ClusterVersion: n.clusterVersion(), OnFatal: p.fatal,
 	})
 	if err == nil {
 		p.watchServer, p.leaseServer = newWatchServer(p), newLeaseServer(p)
@@ -166,6 +166,14 @@ func (n *node) start() {
 	p.expire()
 	p.probeReads()
 	p.afterEvent()
+}
+
+// clusterVersion returns the finalized version that the node knows of.
+func (n *node) clusterVersion() base.Version {
+	if plan := n.w.plan; plan.SegmentBytes == 0 || n.w.now < plan.FinalizeAt+plan.FinalizeAt/20*time.Duration(n.i) {
+		return base.VersionFirst
+	}
+	return base.VersionLogFormats
 }
 
 // do runs f as an event of the process. It drops f if the process has ended, and delays f while the process is paused.
@@ -234,6 +242,7 @@ func (p *process) afterEvent() {
 func (p *process) pass() {
 	p.stepQueued = false
 	n := p.n
+	p.store.SetClusterVersion(n.clusterVersion())
 	wake, err := p.driver.Pass(p.inspectEffects)
 	if err != nil {
 		return // the store has called OnFatal
@@ -397,7 +406,7 @@ func (p *process) reachPoint(name string) {
 		p.crashPoint = ""
 		return
 	}
-	n.disk = &mapDisk{image}
+	n.disk = &mapDisk{eng: image}
 	p.crashed = true
 	n.w.count("crashes at crash points")
 	n.w.tracef("%s crashes at point %q", n.id, name)

@@ -38,6 +38,11 @@ type Plan struct {
 
 	LogKeep int // entries kept in a log; a small number makes snapshots frequent
 
+	// SegmentBytes is the size of a log segment; a small one makes them expire often. Nodes start with the old log formats. If SegmentBytes is not 0,
+	// they change to the new ones, one by one, after FinalizeAt.
+	SegmentBytes int           `json:",omitempty"`
+	FinalizeAt   time.Duration `json:",omitempty"`
+
 	Network NetworkPlan
 	Disk    DiskPlan
 	Clock   []ClockPlan // per node

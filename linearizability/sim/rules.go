@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -247,7 +248,7 @@ func (r *rules) checkMessage(p *process, m *raftgroup.Message) {
 		r.w.violate("durable before sent", "%s sends %s of term %d for %s, but the term on disk is %d", p.n.id, t, m.Raft.GetTerm(), m.Range, hard.GetTerm())
 	case t == raftpb.MsgVoteResp && hard.GetTerm() == m.Raft.GetTerm() && hard.GetVote() != m.Raft.GetTo():
 		r.w.violate("durable before sent", "%s votes for %d at term %d of %s, but the vote on disk is %d", p.n.id, m.Raft.GetTo(), hard.GetTerm(), m.Range, hard.GetVote())
-	case t == raftpb.MsgAppResp && !onDisk(d.eng, m.Range, m.Raft.GetIndex(), 0):
+	case t == raftpb.MsgAppResp && !d.holds(m.Range, m.Raft.GetIndex(), 0):
 		r.w.violate("durable before sent", "%s acknowledges entries of %s up to index %d, which is not on disk", p.n.id, m.Range, m.Raft.GetIndex())
 	}
 }
@@ -259,17 +260,17 @@ func (r *rules) createdBySplit(eng *engine.Mem, m *raftgroup.Message) bool {
 	return m.Range >= firstSplitRange && err == nil && be64(raw) == uint64(m.FromReplica)
 }
 
-// onDisk reports whether a log entry would survive a crash now. If term is not 0, the entry must have that term. Truncated entries count.
-func onDisk(eng *engine.Mem, id base.RangeID, index, term uint64) bool {
-	if raw, err := eng.Synced(keys.RaftTruncated(id)); index == 0 || err == nil && len(raw) >= 8 && be64(raw) >= index {
+// holds reports whether a log entry would survive a crash now. If term is not 0, the entry must have that term. Truncated entries count.
+func (d *mapDisk) holds(id base.RangeID, index, term uint64) bool {
+	if raw, err := d.eng.Synced(keys.RaftTruncated(id)); index == 0 || err == nil && len(raw) >= 8 && be64(raw) >= index {
 		return true
 	}
-	raw, err := eng.Synced(keys.RaftLogEntry(id, index))
-	if err != nil {
-		return false
+	if raw, err := d.eng.Synced(keys.RaftLogEntry(id, index)); err == nil {
+		e := &raftpb.Entry{}
+		return proto.Unmarshal(raw, e) == nil && (term == 0 || e.GetTerm() == term)
 	}
-	e := &raftpb.Entry{}
-	return proto.Unmarshal(raw, e) == nil && (term == 0 || e.GetTerm() == term)
+	logged := d.inSegments(rangeIndex{id, index})
+	return logged != 0 && (term == 0 || logged == term)
 }
 
 func be64(b []byte) (v uint64) {
@@ -354,7 +355,7 @@ func (r *rules) checkQuorumDurable(p *process, id base.RangeID, e *raftpb.Entry)
 		if !ok {
 			return
 		}
-		if onDisk(d.eng, id, e.GetIndex(), e.GetTerm()) {
+		if d.holds(id, e.GetIndex(), e.GetTerm()) {
 			have++
 		}
 	}
@@ -411,8 +412,14 @@ func (r *rules) checkCrashImage(n *node) {
 	for _, info := range r.w.ranges {
 		delete(r.crashApplied, nodeRange{n.id, info.id})
 	}
+	tails, err := store.ReadTails(d.eng)
+	if err != nil {
+		r.w.violate("crash image is valid", "%s: %v", n.id, err)
+		return
+	}
+	defer tails.Close()
 	for _, info := range r.w.ranges {
-		if err := r.checkReplicaImage(n, d.eng, info.id); err != nil {
+		if err := r.checkReplicaImage(n, d.eng, tails, info.id); err != nil {
 			r.w.violate("crash image is valid", "%s: %s: %v", n.id, info.id, err)
 		}
 	}
@@ -435,7 +442,7 @@ func (r *rules) checkRestart(p *process) {
 
 // checkReplicaImage checks that the log begins at or before the applied index, ends at or after it, has no gap, and has terms that never
 // decrease or exceed the term of the HardState; and that the state matches its applied index.
-func (r *rules) checkReplicaImage(n *node, eng *engine.Mem, id base.RangeID) error {
+func (r *rules) checkReplicaImage(n *node, eng *engine.Mem, tails *store.Tails, id base.RangeID) error {
 	if _, err := eng.Get(keys.RaftReplicaID(id)); errors.Is(err, engine.ErrNotFound) {
 		if _, err := eng.Get(keys.RangeDescriptor(id)); !errors.Is(err, engine.ErrNotFound) {
 			return errors.New("range state without a replica id")
@@ -450,7 +457,7 @@ func (r *rules) checkReplicaImage(n *node, eng *engine.Mem, id base.RangeID) err
 		return err
 	}
 	r.crashApplied[nodeRange{n.id, id}] = v.AppliedIndex
-	last, err := checkLog(eng, id)
+	last, err := checkLog(eng, tails, id)
 	if err != nil {
 		return err
 	}
@@ -468,7 +475,7 @@ func (r *rules) checkReplicaImage(n *node, eng *engine.Mem, id base.RangeID) err
 
 type logEnd struct{ truncated, index, commit uint64 }
 
-func checkLog(eng *engine.Mem, id base.RangeID) (logEnd, error) {
+func checkLog(eng *engine.Mem, tails *store.Tails, id base.RangeID) (logEnd, error) {
 	raw, err := eng.Get(keys.RaftTruncated(id))
 	if err != nil || len(raw) < 16 {
 		return logEnd{}, fmt.Errorf("invalid truncated state %x: %w", raw, err)
@@ -486,27 +493,34 @@ func checkLog(eng *engine.Mem, id base.RangeID) (logEnd, error) {
 		return end, fmt.Errorf("HardState: %w", err)
 	}
 	end.commit = hard.GetCommit()
-	span := keys.RaftLogSpan(id)
-	it, err := eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
-	if err != nil {
-		return end, err
-	}
-	defer it.Close()
-	for ok := it.First(); ok; ok = it.Next() {
-		raw, err := it.Value()
-		if err != nil {
-			return end, err
-		}
-		e := &raftpb.Entry{}
-		if err := proto.Unmarshal(raw, e); err != nil {
-			return end, err
-		}
+	entries, err := storedEntries(eng, tails, id)
+	for _, e := range entries {
 		if e.GetIndex() != end.index+1 || e.GetTerm() < term || e.GetTerm() > hard.GetTerm() {
 			return end, fmt.Errorf("entry %d/%d follows entry %d/%d, with term %d in the HardState", e.GetTerm(), e.GetIndex(), term, end.index, hard.GetTerm())
 		}
 		end.index, term = e.GetIndex(), e.GetTerm()
 	}
-	return end, it.Error()
+	return end, err
+}
+
+// storedEntries returns a range's entries in the engine, followed by those in the log segments.
+func storedEntries(eng *engine.Mem, tails *store.Tails, id base.RangeID) (entries []*raftpb.Entry, err error) {
+	span := keys.RaftLogSpan(id)
+	it, err := eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
+	if err != nil {
+		return nil, err
+	}
+	defer it.Close()
+	for ok := it.First(); ok; ok = it.Next() {
+		e := &raftpb.Entry{}
+		raw, err := it.Value()
+		if err = errors.Join(err, proto.Unmarshal(raw, e)); err != nil {
+			return nil, err
+		}
+		entries = append(entries, e)
+	}
+	tail, err := tails.Entries(id)
+	return append(entries, tail...), errors.Join(err, it.Error())
 }
 
 // sortedKeys returns the sorted keys of a map. Runs must not depend on the iteration order of maps.

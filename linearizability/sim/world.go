@@ -178,7 +178,7 @@ func (w *world) addNode(i int) {
 	if w.plan.Pebble {
 		n.disk = &pebbleDisk{disk: enginetest.NewDisk(w.stream(fmt.Sprintf("disk %d", i)).Uint64())}
 	} else {
-		n.disk = &mapDisk{engine.NewMem()}
+		n.disk = &mapDisk{eng: engine.NewMem()}
 	}
 	w.nodes = append(w.nodes, n)
 	eng, err := n.disk.open()

@@ -31,9 +31,9 @@ type Held struct {
 var _ systable.Reader = (*Held)(nil)
 
 // Hold reads the states of all replicas. r must show one instant. createdMicros is when the cluster was created.
-func Hold(r engine.Reader, createdMicros int64) (*Held, error) {
+func Hold(r engine.Reader, tails *store.Tails, createdMicros int64) (*Held, error) {
 	h := &Held{r: r, replicas: map[base.KeyspaceID][]*recoverypb.Replica{}}
-	err := store.Replicas(r, createdMicros, func(rep *recoverypb.Replica) error {
+	err := store.Replicas(r, tails, createdMicros, func(rep *recoverypb.Replica) error {
 		ks := base.KeyspaceID(rep.Descriptor_.KeyspaceId)
 		h.replicas[ks] = append(h.replicas[ks], rep)
 		return nil

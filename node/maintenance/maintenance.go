@@ -102,16 +102,24 @@ func (m *Maintenance) beginning() *archivepb.Beginning {
 
 // SnapshotLocal writes a snapshot of what this node's replicas hold. It needs no other node.
 func (m *Maintenance) SnapshotLocal(ctx context.Context, w io.Writer) error {
+	tails, err := m.store.Tails(ctx)
+	if err != nil {
+		return err
+	}
 	snap := m.cfg.Engine.NewSnapshot()
 	defer snap.Close()
 	b := m.beginning()
 	b.OnlyNode = m.cfg.Identity.NodeId
-	return SaveHeld(ctx, snap, b, w)
+	return SaveHeld(ctx, snap, tails, b, w)
 }
 
 // Survey reports what this node's store holds, for the recovery of a cluster that has lost a majority.
 func (m *Maintenance) Survey(ctx context.Context) (*recoverypb.Survey, error) {
+	tails, err := m.store.Tails(ctx)
+	if err != nil {
+		return nil, err
+	}
 	snap := m.cfg.Engine.NewSnapshot()
 	defer snap.Close()
-	return TakeSurvey(ctx, snap, m.cfg.Identity, m.members.Nodes())
+	return TakeSurvey(ctx, snap, tails, m.cfg.Identity, m.members.Nodes())
 }

@@ -38,6 +38,11 @@ func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Log
 	if id.ClusterId != plan.ClusterId {
 		return nil, fmt.Errorf("%s belongs to cluster %x, but the plan is for cluster %x", dir, id.ClusterId, plan.ClusterId)
 	}
+	tails, err := store.ReadTails(eng)
+	if err != nil {
+		return nil, err
+	}
+	defer tails.Close()
 	out := &RecoveryApplied{Node: base.NodeID(id.NodeId)}
 	for _, n := range plan.LostNodes {
 		if n == id.NodeId {
@@ -59,7 +64,7 @@ func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Log
 				return skipRevisions(b, d, time.Now().UnixMicro()-id.ClusterCreatedUnixMicros)
 			}
 		}
-		changed, err := store.Recover(eng, step, also, dryRun)
+		changed, err := store.Recover(eng, tails, step, also, dryRun)
 		switch {
 		case err != nil:
 			return out, fmt.Errorf("recover %s: %w", base.RangeID(step.Descriptor_.RangeId), err)

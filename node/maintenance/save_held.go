@@ -20,8 +20,8 @@ import (
 
 // SaveHeld writes a snapshot of the clients' data in a single store, without a quorum. r must be a consistent snapshot, and b.OnlyNode set. The file records
 // the node, and how far each replica had applied. Each keyspace is saved at the highest revision of its replicas.
-func SaveHeld(ctx context.Context, r engine.Reader, b *archivepb.Beginning, w io.Writer) error {
-	held, err := Hold(r, b.ClusterCreatedUnixMicros)
+func SaveHeld(ctx context.Context, r engine.Reader, tails *store.Tails, b *archivepb.Beginning, w io.Writer) error {
+	held, err := Hold(r, tails, b.ClusterCreatedUnixMicros)
 	if err != nil {
 		return err
 	}
@@ -48,7 +48,11 @@ func SaveStopped(ctx context.Context, dir, writer string, w io.Writer) error {
 		return err
 	}
 	defer eng.Close()
-	return SaveHeld(ctx, eng, &archivepb.Beginning{
+	tails, err := store.ReadTails(eng)
+	if err == nil { // a damaged log must not prevent saving the data: it only tells the time of the last write
+		defer tails.Close()
+	}
+	return SaveHeld(ctx, eng, tails, &archivepb.Beginning{
 		Writer: writer, ClusterId: id.ClusterId, ClusterCreatedUnixMicros: id.ClusterCreatedUnixMicros,
 		TakenUnixMicros: time.Now().UnixMicro(), OnlyNode: id.NodeId,
 	}, w)

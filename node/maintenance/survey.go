@@ -18,8 +18,8 @@ import (
 )
 
 // TakeSurvey reports what a store holds. r must show one instant of it; nodes are the others that the node knows.
-func TakeSurvey(ctx context.Context, r engine.Reader, id *metapb.StoreIdentity, nodes []*metapb.NodeRecord) (*recoverypb.Survey, error) {
-	held, err := Hold(r, id.ClusterCreatedUnixMicros)
+func TakeSurvey(ctx context.Context, r engine.Reader, tails *store.Tails, id *metapb.StoreIdentity, nodes []*metapb.NodeRecord) (*recoverypb.Survey, error) {
+	held, err := Hold(r, tails, id.ClusterCreatedUnixMicros)
 	if err != nil {
 		return nil, err
 	}
@@ -87,5 +87,10 @@ func SurveyStopped(ctx context.Context, dir string, log *slog.Logger) (*recovery
 	if err != nil {
 		return nil, err
 	}
-	return TakeSurvey(ctx, eng, id, book.Nodes)
+	tails, err := store.ReadTails(eng)
+	if err != nil {
+		return nil, err
+	}
+	defer tails.Close()
+	return TakeSurvey(ctx, eng, tails, id, book.Nodes)
 }

@@ -10,16 +10,20 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
+	"github.com/cairndb/cairn/kv/segments"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
 // appender writes the Append effects of a pass into one batch, so that the HardStates, entries, suffix deletions and replica IDs of all
-// ranges become durable together.
+// ranges become durable together. If segmented is set, the entries go to the log segments instead, after the batch is durable.
 type appender struct {
 	eng  engine.Engine
 	hard map[base.RangeID]termVote // last HardState written, to detect a new term or vote
 	buf  []byte
+
+	tails     *Tails
+	segmented bool
 }
 
 type termVote struct{ term, vote uint64 }
@@ -47,6 +51,10 @@ func (a *appender) writeOne(b engine.Writer, ap *raftgroup.Append) (mustSync boo
 		}
 		mustSync = true
 	}
+	if ap.HardState != nil && a.segmented {
+		// The HardState becomes durable before the entries, so its commit index could refer to entries that a crash loses.
+		ap.HardState = &raftpb.HardState{Term: ap.HardState.Term, Vote: ap.HardState.Vote}
+	}
 	if ap.HardState != nil {
 		if err := a.setProto(b, keys.RaftHardState(ap.Range), ap.HardState); err != nil {
 			return false, err
@@ -57,7 +65,13 @@ func (a *appender) writeOne(b engine.Writer, ap *raftgroup.Append) (mustSync boo
 			a.hard[ap.Range], mustSync = tv, true
 		}
 	}
-	if n := len(ap.Entries); n > 0 {
+	if len(ap.Entries) > 0 && a.segmented {
+		needed, err := a.prepareTail(b, ap)
+		if err != nil {
+			return false, err
+		}
+		mustSync = mustSync || needed
+	} else if len(ap.Entries) > 0 {
 		mustSync = true
 		if err := a.appendEntries(b, ap); err != nil {
 			return false, err
@@ -67,11 +81,51 @@ func (a *appender) writeOne(b engine.Writer, ap *raftgroup.Append) (mustSync boo
 		if err := b.Set(keys.RaftTruncated(ap.Range), uintBytes(uintBytes(nil, t.Index), t.Term)); err != nil {
 			return false, err
 		}
-		if err := b.DeleteRange(keys.RaftLogSpan(ap.Range).Start, keys.RaftLogEntry(ap.Range, t.Index+1)); err != nil {
+		if err := a.truncateEntries(b, ap); err != nil {
 			return false, err
 		}
 	}
 	return mustSync, nil
+}
+
+// prepareTail writes what must be durable in the engine before entries are appended to the segments, and reports whether there is any.
+func (a *appender) prepareTail(b engine.Writer, ap *raftgroup.Append) (mustSync bool, err error) {
+	first := ap.Entries[0].GetIndex()
+	if t := a.tails.get(ap.Range); first > ap.OldLast || t != nil && first >= t.first {
+		return first == apply.InitialIndex+1, nil // the split that created the range may not be durable yet
+	}
+	if err := b.DeleteRange(keys.RaftLogEntry(ap.Range, first), keys.RaftLogSpan(ap.Range).End); err != nil {
+		return false, err
+	}
+	return true, a.tails.discard(b, ap.Range)
+}
+
+// appendTails appends the entries to the segments, where they are not written before after has returned. It returns the position after them,
+// or 0 if there are none.
+func (a *appender) appendTails(appends []raftgroup.Append, after func() error) (end segments.Position, err error) {
+	for i := 0; a.segmented && i < len(appends); i++ {
+		id, entries := appends[i].Range, appends[i].Entries
+		if len(entries) == 0 {
+			continue
+		}
+		a.buf = appendRecord(a.buf[:0], id, entries)
+		ref := a.tails.log.Append(a.buf, after)
+		if err := a.tails.add(id, entries[0].GetIndex(), entries[len(entries)-1].GetIndex(), ref); err != nil {
+			return 0, err
+		}
+		end, after = ref.End(), nil
+	}
+	return end, nil
+}
+
+func (a *appender) truncateEntries(b engine.Writer, ap *raftgroup.Append) error {
+	t := a.tails.get(ap.Range)
+	inEngine := t == nil || ap.OldFirst < t.first
+	a.tails.dropUpTo(ap.Range, ap.Truncate.Index)
+	if !inEngine {
+		return nil // range tombstones slow down reads
+	}
+	return b.DeleteRange(keys.RaftLogSpan(ap.Range).Start, keys.RaftLogEntry(ap.Range, ap.Truncate.Index+1))
 }
 
 func (a *appender) appendEntries(b engine.Writer, ap *raftgroup.Append) error {
@@ -90,6 +144,9 @@ func (a *appender) appendEntries(b engine.Writer, ap *raftgroup.Append) error {
 // destroy deletes all data of a replica and writes its tombstone, atomically.
 func (a *appender) destroy(b engine.Writer, ap *raftgroup.Append) error {
 	delete(a.hard, ap.Range)
+	if err := a.tails.discard(b, ap.Range); err != nil {
+		return err
+	}
 	span := keys.UnreplicatedSpan(ap.Range)
 	if err := b.DeleteRange(span.Start, span.End); err != nil {
 		return err

@@ -19,7 +19,7 @@ import (
 // open it until the upgrade is finalized. Stores with a newer format than FormatVersion are rejected.
 const (
 	firstFormat = 1
-	// FormatVersion adds StoreIdentity.cluster_version, which binaries of version 0.1 would ignore.
+	// FormatVersion adds StoreIdentity.cluster_version and the log segments, which binaries of version 0.1 would ignore.
 	FormatVersion = 2
 )
 

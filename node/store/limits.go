@@ -15,6 +15,9 @@ const (
 	// entryCacheBytes limits the cache of Raft entries read for lagging followers: about what one of them lacks after a restart. Several followers
 	// often need the same entries.
 	entryCacheBytes = 8 << 20
+	// moveBytes limits the entries that one pass moves from an expired log segment to the engine. With the smallest entries, that takes a few
+	// milliseconds.
+	moveBytes = 64 << 10
 	// PageBytes limits a page of a long read, in memory and between nodes. With one more pair of maximum size, it is well below MaxFrameBytes and a
 	// client's 4 MiB. The fixed cost of a page is then below 1 %.
 	PageBytes = 1 << 20

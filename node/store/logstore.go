@@ -16,9 +16,10 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// logStore implements raftgroup.LogStore: it reads Raft logs from the engine through a cache. Writes leave a loop as Append effects (append.go).
+// logStore implements raftgroup.LogStore: it reads Raft logs from the engine and the log segments, through a cache. Writes leave a loop as Append effects (append.go).
 type logStore struct {
 	eng   engine.Reader
+	tails *Tails
 	cache *entryCache
 }
 
@@ -26,6 +27,18 @@ var _ raftgroup.LogStore = (*logStore)(nil)
 
 // Load implements raftgroup.LogStore.
 func (s *logStore) Load(id base.RangeID) (raftgroup.Loaded, error) {
+	l, err := s.load(id)
+	switch {
+	case err != nil:
+		return l, err
+	case l.Applied > l.LastIndex:
+		return l, missingEntry(id, l.LastIndex+1)
+	}
+	return l, s.commitConfChanges(id, &l)
+}
+
+// load returns the stored state without checking the log.
+func (s *logStore) load(id base.RangeID) (raftgroup.Loaded, error) {
 	var l raftgroup.Loaded
 	if tomb, err := readUint(s.eng, keys.RaftTombstone(id)); err != nil {
 		return l, err
@@ -62,12 +75,35 @@ func (s *logStore) Load(id base.RangeID) (raftgroup.Loaded, error) {
 	return l, nil
 }
 
+// commitConfChanges raises the commit index to the last but one conf change in the log. That one is committed, since a leader proposes a change only
+// after it has applied the previous one. A replica that did not know this could campaign in a configuration that is two changes old, whose
+// quorums need not overlap with the current ones (etcd #12359).
+func (s *logStore) commitConfChanges(id base.RangeID, l *raftgroup.Loaded) error {
+	var previous uint64
+	for next := max(l.Applied, l.Truncated.Index) + 1; next <= l.LastIndex; {
+		entries, err := s.readEntries(id, next, l.LastIndex+1, PageBytes, 0, nil)
+		if err != nil {
+			return err
+		}
+		for _, e := range entries {
+			if e.GetType() != raftpb.EntryNormal {
+				l.HardState.Commit, previous = new(max(l.HardState.GetCommit(), previous)), e.GetIndex()
+			}
+		}
+		next += uint64(len(entries))
+	}
+	return nil
+}
+
 // Descriptor implements raftgroup.LogStore.
 func (s *logStore) Descriptor(id base.RangeID) (*metapb.RangeDescriptor, error) {
 	return apply.LoadDescriptor(s.eng, id)
 }
 
 func (s *logStore) lastIndex(id base.RangeID, truncated uint64) (uint64, error) {
+	if t := s.tails.get(id); t != nil {
+		return max(truncated, t.last().last), nil
+	}
 	span := keys.RaftLogSpan(id)
 	it, err := s.eng.NewIter(engine.IterOptions{Lower: span.Start, Upper: span.End})
 	if err != nil {
@@ -109,36 +145,57 @@ func (s *logStore) Entries(id base.RangeID, lo, hi, maxBytes uint64, terms raftg
 
 // readEntries continues Entries at the first entry that is not cached. out already contains bytes bytes.
 func (s *logStore) readEntries(id base.RangeID, lo, hi, maxBytes, bytes uint64, out []*raftpb.Entry) ([]*raftpb.Entry, error) {
-	it, err := s.eng.NewIter(engine.IterOptions{Lower: keys.RaftLogEntry(id, lo), Upper: keys.RaftLogEntry(id, hi)})
-	if err != nil {
-		return nil, err
+	full := false
+	add := func(e *raftpb.Entry) bool {
+		bytes += uint64(proto.Size(e))
+		if full = bytes > maxBytes && len(out) > 0; !full {
+			out, lo = append(out, e), lo+1
+		}
+		return !full && lo < hi
 	}
-	defer it.Close()
-	next := lo
-	for ok := it.First(); ok; ok = it.Next() {
-		e, size, err := decodeEntry(it, id, next)
+	inEngine := hi
+	if t := s.tails.get(id); t != nil {
+		inEngine = min(hi, t.first)
+	}
+	if lo < inEngine {
+		if err := s.scanEngine(id, lo, inEngine, add); err != nil {
+			return nil, err
+		}
+	}
+	for !full && lo < hi {
+		if lo < inEngine {
+			return nil, missingEntry(id, lo)
+		}
+		entries, err := s.tails.read(id, lo)
 		if err != nil {
 			return nil, err
 		}
-		if bytes += uint64(size); bytes > maxBytes && len(out) > 0 {
-			return out, nil
+		for len(entries) > 0 && add(entries[0]) {
+			entries = entries[1:]
 		}
-		out = append(out, e)
-		next++
-	}
-	if err := it.Error(); err != nil {
-		return nil, err
-	}
-	if next != hi {
-		return nil, &base.Corruption{Where: "raft log of " + id.String(), Cause: fmt.Errorf("entry %d is missing", next)}
 	}
 	return out, nil
 }
 
-func decodeEntry(it engine.Iterator, id base.RangeID, want uint64) (*raftpb.Entry, int, error) {
+// scanEngine visits the entries [lo, hi) that the engine has, until visit returns false.
+func (s *logStore) scanEngine(id base.RangeID, lo, hi uint64, visit func(*raftpb.Entry) bool) error {
+	it, err := s.eng.NewIter(engine.IterOptions{Lower: keys.RaftLogEntry(id, lo), Upper: keys.RaftLogEntry(id, hi)})
+	if err != nil {
+		return err
+	}
+	defer it.Close()
+	for ok := it.First(); ok; ok, lo = it.Next(), lo+1 {
+		if e, err := decodeEntry(it, id, lo); err != nil || !visit(e) {
+			return err
+		}
+	}
+	return it.Error()
+}
+
+func decodeEntry(it engine.Iterator, id base.RangeID, want uint64) (*raftpb.Entry, error) {
 	value, err := it.Value()
 	if err != nil {
-		return nil, 0, err
+		return nil, err
 	}
 	e := &raftpb.Entry{}
 	err = proto.Unmarshal(value, e)
@@ -146,9 +203,9 @@ func decodeEntry(it engine.Iterator, id base.RangeID, want uint64) (*raftpb.Entr
 		err = fmt.Errorf("found entry %d where %d should be", e.GetIndex(), want)
 	}
 	if err != nil {
-		return nil, 0, &base.Corruption{Where: "raft log of " + id.String(), Cause: err}
+		return nil, &base.Corruption{Where: "raft log of " + id.String(), Cause: err}
 	}
-	return e, len(value), nil
+	return e, nil
 }
 
 // Term implements raftgroup.LogStore.
@@ -208,7 +265,7 @@ func getProto(r engine.Reader, key []byte, m proto.Message) (bool, error) {
 	return true, nil
 }
 
-// entryCache caches Raft entries that were read from the engine, by range, term and index. Loops keep the newest entries in memory; the cached
+// entryCache caches Raft entries that were read from the disk, by range, term and index. Loops keep the newest entries in memory; the cached
 // ones are for followers that were away, often several. Entries with the same key are identical, so none can be stale. If ristretto drops an
 // entry, it is read again. Keys are hashes, so each value also identifies its entry.
 type entryCache struct {

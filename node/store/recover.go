@@ -23,14 +23,14 @@ const lastWriteEntries = 64
 
 // Replicas calls visit with the state of every initialized replica in the store, in the order of range IDs. createdMicros is when the
 // cluster was created.
-func Replicas(r engine.Reader, createdMicros int64, visit func(*recoverypb.Replica) error) error {
+func Replicas(r engine.Reader, tails *Tails, createdMicros int64, visit func(*recoverypb.Replica) error) error {
 	ids, err := localRanges(r)
 	if err != nil {
 		return err
 	}
-	logs := &logStore{eng: r}
+	logs := &logStore{eng: r, tails: tails}
 	for _, id := range ids {
-		held, err := logs.Load(id)
+		held, err := logs.load(id)
 		if err != nil {
 			return err
 		}
@@ -83,14 +83,15 @@ const recoveryTerms = 1000
 // Recover atomically carries out one step of a recovery plan in a store that no process is running. It returns false if the step was done before.
 // Entries after the applied index stay: the new leader commits them, but rejects changes of the previous descriptor. also may add writes to the
 // batch. A dry run writes nothing.
-func Recover(eng engine.Engine, step *recoverypb.Step, also func(engine.Batch) error, dryRun bool) (changed bool, err error) {
+func Recover(eng engine.Engine, tails *Tails, step *recoverypb.Step, also func(engine.Batch) error, dryRun bool) (changed bool, err error) {
 	next := step.Descriptor_
 	id, replica := base.RangeID(next.RangeId), base.ReplicaID(next.Replicas[0].ReplicaId)
-	held, err := (&logStore{eng: eng}).Load(id)
+	logs := &logStore{eng: eng, tails: tails}
+	held, err := logs.Load(id)
 	if err != nil || held.Descriptor.GetRecovery() >= next.Recovery {
 		return false, err
 	}
-	if err := checkUnchanged(eng, step, &held, dryRun); err != nil {
+	if err := logs.checkUnchanged(step, &held, dryRun); err != nil {
 		return false, err
 	}
 	b := eng.NewIndexedBatch()
@@ -115,14 +116,14 @@ func Recover(eng engine.Engine, step *recoverypb.Step, also func(engine.Batch) e
 
 // checkUnchanged refuses a step if the store changed since the plan was made. A log that has grown, even by the empty entry of a new
 // leader, shows that the range got its quorum back: its other voters may serve it now.
-func checkUnchanged(eng engine.Engine, step *recoverypb.Step, held *raftgroup.Loaded, dryRun bool) error {
+func (s *logStore) checkUnchanged(step *recoverypb.Step, held *raftgroup.Loaded, dryRun bool) error {
 	next := step.Descriptor_
 	changed := &base.Refused{For: base.RefusedChanged, Reason: base.RangeID(next.RangeId).String() + " has changed since the plan was made", Instead: "make a new plan"}
 	if source := step.Source; source != nil {
 		if held.Descriptor == nil {
 			return changed
 		}
-		now, err := (&logStore{eng: eng}).describe(held, 0)
+		now, err := s.describe(held, 0)
 		if err == nil && (now.ReplicaId != source.ReplicaId || now.LastIndex != source.LastIndex || now.LastTerm != source.LastTerm ||
 			now.Descriptor_.Generation != source.Descriptor_.Generation) {
 			return changed
@@ -135,12 +136,12 @@ func checkUnchanged(eng engine.Engine, step *recoverypb.Step, held *raftgroup.Lo
 	if dryRun {
 		return nil // an earlier step, which was not carried out, may free the keys
 	}
-	ids, err := localRanges(eng)
+	ids, err := localRanges(s.eng)
 	if err != nil {
 		return err
 	}
 	for _, id := range ids {
-		d, err := apply.LoadDescriptor(eng, id)
+		d, err := apply.LoadDescriptor(s.eng, id)
 		if err != nil {
 			return err
 		}

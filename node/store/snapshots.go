@@ -195,6 +195,9 @@ func (sn *snapshots) writeRaftTables(dir string, ap *raftgroup.Append, subsumedR
 		Range: ap.Range, ReplicaID: ap.ReplicaID, HardState: ap.HardState,
 		Truncate: &raftgroup.TruncatedState{Index: ap.Snapshot.GetIndex(), Term: ap.Snapshot.GetTerm()},
 	})
+	if err == nil {
+		err = sn.s.worker(ap.Range).tails.discard(&raft, ap.Range)
+	}
 	for _, d := range subsumedReplicas {
 		if err == nil {
 			err = raft.Set(keys.RaftTombstone(base.RangeID(d.RangeId)), uintBytes(nil, uint64(MergedTombstone)))

@@ -178,13 +178,13 @@ func (h *Stepped) Status(id base.RangeID) (raftgroup.Status, bool) {
 func (h *Stepped) Stop() {
 	h.s.snapshots.stop()
 	h.s.compactor.cancel()
+	h.s.close() // first, so that the waits write nothing
 	for _, y := range append(h.waits, h.Syncs()...) {
 		if y.wait != nil {
 			_ = y.wait() // releases the engine's batch
 		}
 	}
 	h.waits = nil
-	h.s.cache.close()
 }
 
 // Sends returns the snapshots that the loops have requested since the previous call. Report the outcome of each with Sent.

@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
 	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/kv/segments"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/raftgroup/support"
@@ -42,6 +43,10 @@ type Config struct {
 	DeleteBytes uint64
 	// LogKeepEntries and LogKeepBytes limit the part of a log that is kept for slow followers.
 	LogKeepEntries, LogKeepBytes uint64
+	// SegmentBytes is the size of a log segment.
+	SegmentBytes int
+	// ClusterVersion is the finalized version that is stored durably on this node. See SetClusterVersion.
+	ClusterVersion base.Version
 
 	// OnFatal is called once, with the error that stopped the store.
 	OnFatal func(error)
@@ -100,6 +105,7 @@ type Store struct {
 	node  base.NodeID
 	clock *steadyClock
 
+	log          *segments.Log // nil before Start
 	cache        *entryCache
 	waiters      *waiters
 	workers      []*worker
@@ -117,6 +123,8 @@ type Store struct {
 	transport    transport.Transport
 	observers    Observers
 
+	newFormats atomic.Bool   // see SetClusterVersion
+	emptied    atomic.Int64  // how often a worker has emptied an expired segment
 	inUse      atomic.Bool   // see SetInUse
 	hibernated atomic.Int64  // replicas hibernated since memory was last released
 	nextID     atomic.Uint64 // of requests, see FirstID
@@ -153,6 +161,7 @@ func New(cfg Config) (*Store, error) {
 		expiry: make(chan struct{}), loads: allLoadStats{of: make(map[base.RangeID]*loadStats)},
 	}
 	s.nextID.Store(s.FirstID())
+	s.SetClusterVersion(cfg.ClusterVersion)
 	s.exec = &goroutines{s: s}
 	s.snapshots, s.compactor = newSnapshots(s), newCompactor(s)
 	s.bulk = bulkDeletes{s: s, wake: make(chan struct{}, 1), of: make(map[base.RangeID]*bulkDelete)}
@@ -167,6 +176,14 @@ func New(cfg Config) (*Store, error) {
 		s.workers = append(s.workers, w)
 	}
 	return s, nil
+}
+
+// SetClusterVersion allows the formats of a finalized version. The version must be stored durably before, and be passed in the Config of all later
+// starts.
+func (s *Store) SetClusterVersion(v base.Version) {
+	if !v.Less(base.VersionLogFormats) {
+		s.newFormats.Store(true)
+	}
 }
 
 // Syncs returns the latency from the commit of a batch until it is durable.
@@ -184,17 +201,18 @@ func (s *Store) newWorker(i int) (*worker, error) {
 	if s.cfg.Incarnation > 1 { // before its first start the node cannot have promised support
 		silent = support.SupportMaxDuration
 	}
+	tails := &Tails{of: make(map[base.RangeID]*tail)}
 	loop, err := raftgroup.NewLoop(raftgroup.Config{
 		Node: s.node, Incarnation: s.cfg.Incarnation, Seed: s.cfg.Seed + uint64(i),
-		Store:          &logStore{eng: s.eng, cache: s.cache},
+		Store:          &logStore{eng: s.eng, tails: tails, cache: s.cache},
 		LogKeepEntries: s.cfg.LogKeepEntries, LogKeepBytes: s.cfg.LogKeepBytes,
 		Supports: s.supports, SupportDuration: s.cfg.SupportDuration, SilenceLimit: silent, HibernateAfter: s.cfg.HibernateAfter,
 	}, s.Now())
 	if err != nil {
 		return nil, err
 	}
-	w := &worker{s: s, loop: loop, box: newMailbox()}
-	w.appender = appender{eng: s.eng, hard: make(map[base.RangeID]termVote)}
+	w := &worker{s: s, loop: loop, box: newMailbox(), tails: tails}
+	w.appender = appender{eng: s.eng, hard: make(map[base.RangeID]termVote), tails: tails}
 	w.syncer, w.applier = newSyncer(s, w.box), newApplier(s, w.box)
 	return w, nil
 }
@@ -213,6 +231,17 @@ func (s *Store) Start(t transport.Transport) error {
 // open loads the stored replicas.
 func (s *Store) open(t transport.Transport) ([]base.RangeID, error) {
 	s.transport = t
+	all, err := openTails(segments.Config{Engine: s.eng, Seed: s.cfg.Seed, SegmentBytes: s.cfg.SegmentBytes})
+	if err != nil {
+		return nil, err
+	}
+	s.log = all.log
+	for _, w := range s.workers {
+		w.tails.log = s.log
+	}
+	for id, t := range all.of {
+		s.worker(id).tails.of[id] = t
+	}
 	ids, err := localRanges(s.eng)
 	if err != nil {
 		return nil, err
@@ -275,8 +304,15 @@ func (s *Store) Stop() {
 		}
 		s.exec.wait()
 		s.waiters.stop()
-		s.cache.close()
+		s.close()
 	})
+}
+
+func (s *Store) close() {
+	s.cache.close()
+	if s.log != nil {
+		_ = s.log.Close() // everything that was acknowledged is synced
+	}
 }
 
 // fatal stops the store after an engine error or corruption of stored data.

@@ -1,7 +1,9 @@
 package store
 
 import (
+	"cmp"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -10,11 +12,16 @@ import (
 )
 
 // worker runs one loop. Each pass takes the queued events, steps the loop once, and carries out the effects. It never waits for a
-// sync, except to install a snapshot.
+// sync, except to install a snapshot, or to discard entries that are still being written.
 type worker struct {
 	s    *Store
 	loop *raftgroup.Loop
 	box  *mailbox
+
+	tails  *Tails
+	expiry expiry
+	// engineSync waits until the last batch that needed a sync is durable. It may be called any number of times, from any goroutine.
+	engineSync func() error
 
 	appender appender
 	syncer   *syncer
@@ -56,6 +63,9 @@ func (w *worker) run() {
 // of the next pass if no event arrives earlier.
 func (w *worker) pass(watch func(*raftgroup.Effects)) (wake base.Instant, err error) {
 	ev, calls := w.box.take()
+	if !w.appender.segmented && w.s.newFormats.Load() {
+		w.appender.segmented = true
+	}
 	eff, err := w.loop.Step(w.s.Now(), ev)
 	if err != nil {
 		return 0, err
@@ -74,7 +84,7 @@ func (w *worker) pass(watch func(*raftgroup.Effects)) (wake base.Instant, err er
 	for _, f := range calls {
 		f(w.loop)
 	}
-	return eff.Wake, nil
+	return eff.Wake, w.expireSegment()
 }
 
 // carryOut carries out the effects of a step. Readers must see ended leases first. Messages are sent before the local write, because a
@@ -127,7 +137,7 @@ func (w *worker) carryOut(eff *raftgroup.Effects) error {
 // after it.
 func (w *worker) append(seq uint64, appends []raftgroup.Append) error {
 	from := 0
-	mustSync := false
+	var waits []func() error
 	for i := range appends {
 		if appends[i].Snapshot == nil && appends[i].Destroy == 0 {
 			continue
@@ -138,7 +148,7 @@ func (w *worker) append(seq uint64, appends []raftgroup.Append) error {
 			w.retire(appends[i].Range)
 			continue
 		}
-		if err := w.write(seq, appends[from:i], false, &mustSync); err != nil {
+		if err := w.write(appends[from:i], &waits); err != nil {
 			return err
 		}
 		if err := w.s.snapshots.install(&appends[i]); err != nil {
@@ -147,7 +157,25 @@ func (w *worker) append(seq uint64, appends []raftgroup.Append) error {
 		w.appender.installed(&appends[i])
 		from = i + 1
 	}
-	return w.write(seq, appends[from:], true, &mustSync)
+	began := w.s.Now()
+	if err := w.write(appends[from:], &waits); err != nil {
+		return err
+	}
+	w.syncer.put(pendingSync{seq: seq, wait: inSequence(waits), began: began})
+	return nil
+}
+
+// inSequence returns a function that calls all of fs, or nil if there are none.
+func inSequence(fs []func() error) func() error {
+	if len(fs) == 0 {
+		return nil
+	}
+	return func() (err error) {
+		for _, f := range fs {
+			err = cmp.Or(err, f())
+		}
+		return err
+	}
 }
 
 // retire forgets a replica that is being destroyed. It also drops queued Applied events, whose indexes would be wrong for a new replica
@@ -159,37 +187,36 @@ func (w *worker) retire(id base.RangeID) {
 	})
 }
 
-// write commits one batch. If last is set, seq is durable when this batch is.
-func (w *worker) write(seq uint64, appends []raftgroup.Append, last bool, mustSync *bool) error {
+// write commits one batch and appends its entries. It adds the functions that wait until this is durable to waits.
+func (w *worker) write(appends []raftgroup.Append, waits *[]func() error) error {
 	if slices.ContainsFunc(appends, func(a raftgroup.Append) bool { return a.ReplicaID != 0 || a.Destroy != 0 }) {
 		w.s.lifecycleMu.Lock()
 		defer w.s.lifecycleMu.Unlock()
 	}
 	b := w.s.eng.NewBatch()
-	need, err := w.appender.write(b, appends)
-	if err != nil {
+	mustSync, err := w.appender.write(b, appends)
+	var wait func() error
+	switch {
+	case err != nil:
+	case mustSync:
+		wait, err = b.CommitSync()
+	case !b.Empty():
+		err = b.CommitNoSync()
+	}
+	if wait == nil {
 		b.Close()
+	} else {
+		w.engineSync = sync.OnceValue(wait)
+		*waits = append(*waits, w.engineSync)
+	}
+	if err != nil {
 		return err
 	}
-	*mustSync = *mustSync || need
-	if !*mustSync || !last {
-		defer b.Close()
-		if err := b.CommitNoSync(); err != nil {
-			return err
-		}
-		if last {
-			w.syncer.put(pendingSync{seq: seq})
-		}
-		return nil
+	end, err := w.appender.appendTails(appends, w.engineSync)
+	if end != 0 {
+		*waits = append(*waits, func() error { return w.s.log.Sync(end) })
 	}
-	began := w.s.Now()
-	wait, err := b.CommitSync()
-	if err != nil {
-		b.Close()
-		return err
-	}
-	w.syncer.put(pendingSync{seq: seq, wait: wait, began: began})
-	return nil
+	return err
 }
 
 // frameBuilder groups the messages of a pass into frames, one for each node.

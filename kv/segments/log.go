@@ -1,0 +1,353 @@
+package segments
+
+import (
+	"cmp"
+	"errors"
+	"io"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/engine"
+)
+
+// Config configures a Log.
+type Config struct {
+	Engine engine.Engine
+	// ReadOnly opens the log without writing to the disk. Only Read and Close may be called.
+	ReadOnly bool
+	// Seed determines the salts. It must be random, and different at each start.
+	Seed uint64
+	// SegmentBytes is the size at which the next segment begins; 0 is the default, 8 MiB.
+	SegmentBytes int
+}
+
+// Log is a log of records. It is safe for concurrent use. After an error of Sync or Release, all later calls of both fail.
+type Log struct {
+	cfg     Config
+	dir     engine.SegmentDir
+	first   atomic.Uint64 // number of the oldest segment
+	durable atomic.Uint64 // the Position up to which records are on disk
+
+	mu      sync.Mutex
+	end     Position       // of the next record
+	pending []frame        // appended, and not written yet
+	after   []func() error // to call before pending is written
+	spare   []byte
+	files   map[uint64]engine.File
+
+	// writing is held during all writes. It is locked before mu.
+	writing sync.Mutex
+	active  activeSegment
+	free    []uint64 // released files
+	err     error
+}
+
+type frame struct {
+	at   Position
+	data []byte
+}
+
+// activeSegment is the newest segment. It has no file if an earlier process wrote it.
+type activeSegment struct {
+	header
+	file      engine.File
+	end, size int // offsets after the last frame, and of the end of the file
+}
+
+// Open reads the log and calls visit for each record, in order. The record is valid only during the call. Open returns a *base.Corruption if a
+// segment is missing or damaged. It creates no file: the first Sync does.
+func Open(cfg Config, visit func(Ref, []byte) error) (*Log, error) {
+	cfg.SegmentBytes = cmp.Or(cfg.SegmentBytes, segmentBytes)
+	l := &Log{cfg: cfg, dir: cfg.Engine.Segments(), files: make(map[uint64]engine.File)}
+	if err := l.load(visit); err != nil {
+		return nil, errors.Join(err, l.Close())
+	}
+	l.end = position(l.active.number+1, headerLen) // never write after a frame that may be torn
+	l.durable.Store(uint64(position(l.active.number, l.active.end)))
+	return l, nil
+}
+
+func (l *Log) load(visit func(Ref, []byte) error) error {
+	known, err := readBounds(l.cfg.Engine)
+	if err != nil {
+		return err
+	}
+	numbers, err := l.dir.List()
+	if err != nil {
+		return err
+	}
+	l.first.Store(known.first)
+	l.active.number = known.first - 1
+	var buf []byte
+	for _, n := range numbers {
+		if n < known.first {
+			l.free = append(l.free, n)
+			continue
+		}
+		if n != l.active.number+1 {
+			return corrupt(l.active.number+1, "its file is missing")
+		}
+		if buf, err = l.loadSegment(n, buf, visit); err != nil {
+			return err
+		}
+	}
+	if l.active.number < known.last {
+		return corrupt(l.active.number+1, "its file is missing")
+	}
+	if l.cfg.ReadOnly || len(l.files) == 0 {
+		return nil
+	}
+	// A killed process may have left its last frame, or the name of its last file, in the page cache. From now on they count as durable.
+	last, err := l.dir.OpenWritable(l.active.number)
+	if err != nil {
+		return err
+	}
+	return errors.Join(last.Sync(), last.Close(), l.dir.Sync())
+}
+
+// loadSegment visits the records of the segment after the active one, and makes it active. It returns buf for reuse.
+func (l *Log) loadSegment(n uint64, buf []byte, visit func(Ref, []byte) error) ([]byte, error) {
+	f, err := l.dir.Open(n)
+	if err != nil {
+		return nil, err
+	}
+	l.files[n] = f
+	if buf, err = readFile(f, buf); err != nil {
+		return nil, err
+	}
+	h, ok := decodeHeader(buf)
+	switch {
+	case !ok || h.number != n:
+		return nil, corrupt(n, "its header is damaged")
+	case n > l.first.Load() && h.previousLen != l.active.end:
+		return nil, corrupt(n-1, "it ends at offset %d instead of %d", l.active.end, h.previousLen)
+	}
+	length, err := scanFrames(buf[headerLen:], position(n, headerLen), h.salt, visit)
+	l.active = activeSegment{header: h, end: headerLen + length}
+	if err == nil && containsFrame(buf[l.active.end:], h.salt) {
+		err = corrupt(n, "the frame at offset %d is damaged, and is not the last one", l.active.end)
+	}
+	return buf, err
+}
+
+// Append copies a record of less than 1 GiB to the end of the log. It does not wait for the disk. If after is not nil, neither this record nor a
+// later one is written before after has returned without an error.
+func (l *Log) Append(record []byte, after func() error) Ref {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if after != nil {
+		l.after = append(l.after, after)
+	}
+	full := l.end.offset() >= l.cfg.SegmentBytes
+	if full {
+		l.end = position(l.end.Segment()+1, headerLen)
+	}
+	if full || len(l.pending) == 0 {
+		l.pending = append(l.pending, frame{l.end, append(l.spare, make([]byte, frameHeaderLen)...)})
+		l.end, l.spare = l.end+frameHeaderLen, nil
+	}
+	f := &l.pending[len(l.pending)-1]
+	f.data = append(order.AppendUint32(f.data, uint32(len(record))), record...)
+	ref := refOf(l.end+recordHeaderLen, record)
+	l.end = ref.End()
+	return ref
+}
+
+// Durable returns the position up to which the log is on disk.
+func (l *Log) Durable() Position { return Position(l.durable.Load()) }
+
+// Sync returns when the log is on disk up to a position. Concurrent calls share one write and one sync.
+func (l *Log) Sync(upTo Position) error {
+	if l.Durable() >= upTo {
+		return nil
+	}
+	l.writing.Lock()
+	defer l.writing.Unlock()
+	if l.err == nil && l.Durable() < upTo {
+		l.err = l.flush()
+	}
+	return l.err
+}
+
+// flush writes and syncs all pending frames. The caller holds l.writing.
+func (l *Log) flush() error {
+	l.mu.Lock()
+	frames, after := l.pending, l.after
+	l.pending, l.after = nil, nil
+	l.mu.Unlock()
+	for _, wait := range after {
+		if err := wait(); err != nil {
+			return err
+		}
+	}
+	for _, f := range frames {
+		if n := f.at.Segment(); n != l.active.number {
+			if err := l.begin(n); err != nil {
+				return err
+			}
+		}
+		if err := l.write(f.data); err != nil {
+			return err
+		}
+		l.durable.Store(uint64(position(l.active.number, l.active.end)))
+		if cap(f.data) <= spareBufferBytes {
+			l.mu.Lock()
+			l.spare = f.data[:0]
+			l.mu.Unlock()
+		}
+	}
+	return nil
+}
+
+func (l *Log) write(frame []byte) error {
+	a := &l.active
+	sealFrame(frame, a.salt)
+	at := a.end
+	if a.end += len(frame); a.end > a.size {
+		a.size = a.end + min(growBytes, l.cfg.SegmentBytes/4)
+		frame = append(slices.Clip(frame), make([]byte, a.size-a.end)...)
+	}
+	if _, err := a.file.WriteAt(frame, int64(at)); err != nil {
+		return err
+	}
+	return a.file.Sync()
+}
+
+// begin creates a segment, in a free file if there is one. The file gets its name only when the header is durable.
+func (l *Log) begin(n uint64) error {
+	var from uint64 // 0 is below the number of every segment
+	if len(l.free) > 0 {
+		from, l.free = l.free[0], l.free[1:]
+	}
+	f, err := l.dir.OpenWritable(from)
+	if err != nil {
+		return err
+	}
+	l.mu.Lock()
+	l.files[n] = f
+	l.mu.Unlock()
+	h := header{number: n, salt: base.NewRand(l.cfg.Seed+n).Uint64() | 1, previousLen: l.active.end}
+	if _, err := f.WriteAt(h.encode(), 0); err != nil {
+		return err
+	}
+	size, err := f.Size()
+	if err = errors.Join(err, f.Sync()); err != nil {
+		return err
+	}
+	if err := l.dir.Rename(from, n); err != nil {
+		return err
+	}
+	if err := l.dir.Sync(); err != nil {
+		return err
+	}
+	l.active = activeSegment{header: h, file: f, end: headerLen, size: int(size)}
+	b := l.cfg.Engine.NewBatch()
+	defer b.Close()
+	if err := (bounds{l.first.Load(), n}).write(b); err != nil {
+		return err
+	}
+	return b.CommitNoSync()
+}
+
+// ErrReleased is returned by Read for a record whose segment was released.
+var ErrReleased = errors.New("the segment of the Raft log was released")
+
+// Read returns a copy of a record, after waiting until it is on disk. It returns a *base.Corruption if the record is damaged.
+func (l *Log) Read(ref Ref) ([]byte, error) {
+	if err := l.Sync(ref.End()); err != nil {
+		return nil, err
+	}
+	n := ref.At.Segment()
+	l.mu.Lock()
+	f := l.files[n]
+	l.mu.Unlock()
+	if f == nil {
+		return nil, ErrReleased
+	}
+	record := make([]byte, ref.size)
+	_, err := io.ReadFull(io.NewSectionReader(f, int64(ref.At.offset()), int64(ref.size)), record)
+	switch {
+	case n < l.first.Load():
+		return nil, ErrReleased
+	case err != nil:
+		return nil, err
+	case checksum(record) != ref.crc:
+		return nil, corrupt(n, "the record at offset %d is damaged", ref.At.offset())
+	}
+	return record, nil
+}
+
+// Expired returns the number of the oldest segment if the log has too many, and otherwise 0.
+func (l *Log) Expired() uint64 {
+	if first := l.first.Load(); l.Durable().Segment() > first+keepSegments {
+		return first
+	}
+	return 0
+}
+
+// Release drops the segment that Expired returns. Before that, it makes everything durable that was appended to the log or committed to the
+// engine.
+func (l *Log) Release() error {
+	n, wait, err := l.advance()
+	if err == nil {
+		err = wait()
+	}
+	l.writing.Lock()
+	defer l.writing.Unlock()
+	if err == nil {
+		err = l.recycle(n)
+	}
+	l.err = cmp.Or(l.err, err)
+	return l.err
+}
+
+// advance commits the bounds without the oldest segment, whose number it returns.
+func (l *Log) advance() (n uint64, wait func() error, err error) {
+	l.writing.Lock()
+	defer l.writing.Unlock()
+	if l.err == nil {
+		l.err = l.flush()
+	}
+	if l.err != nil {
+		return 0, nil, l.err
+	}
+	n = l.first.Add(1) - 1
+	b := l.cfg.Engine.NewBatch()
+	if err = (bounds{n + 1, l.active.number}).write(b); err == nil {
+		wait, err = b.CommitSync()
+	}
+	if err != nil {
+		b.Close()
+	}
+	return n, wait, err
+}
+
+// recycle keeps the file of a released segment for the next one, and removes any other free file.
+func (l *Log) recycle(n uint64) error {
+	l.mu.Lock()
+	f := l.files[n]
+	delete(l.files, n)
+	l.mu.Unlock()
+	err := f.Close()
+	for _, other := range l.free {
+		err = errors.Join(err, l.dir.Remove(other))
+	}
+	l.free = []uint64{n}
+	return err
+}
+
+// Close closes the files. Records that were not synced are lost.
+func (l *Log) Close() (err error) {
+	l.writing.Lock()
+	defer l.writing.Unlock()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	for _, f := range l.files {
+		err = errors.Join(err, f.Close())
+	}
+	clear(l.files)
+	l.err = cmp.Or(l.err, engine.ErrClosed)
+	return err
+}

@@ -1,0 +1,103 @@
+package store
+
+import (
+	"slices"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/raftgroup"
+)
+
+// When the oldest log segment expires, each worker takes the entries of its ranges out of it. It first asks its loop to truncate them, then
+// moves the rest to the engine, a little in each pass. The last worker to finish releases the segment.
+
+// expiry is a worker's progress with an expired segment.
+type expiry struct {
+	segment uint64
+	ranges  []base.RangeID // that may still have entries in it
+	running bool
+}
+
+// expireSegment does the next step for the expired segment, if there is one.
+func (w *worker) expireSegment() error {
+	x := &w.expiry
+	if !x.running {
+		if n := w.s.log.Expired(); n > x.segment {
+			*x = expiry{segment: n, ranges: w.truncateSegment(n), running: true}
+			w.s.wakeWorkers()
+		}
+		return nil
+	}
+	if err := w.moveEntries(x); err != nil {
+		return err
+	}
+	if x.running = len(x.ranges) > 0; x.running {
+		w.box.wake()
+	} else if w.s.emptied.Add(1)%int64(len(w.s.workers)) == 0 {
+		w.s.exec.run(w.s.releaseSegment)
+	}
+	return nil
+}
+
+// truncateSegment asks the loop to truncate the entries in a segment, and returns the ranges that have some.
+func (w *worker) truncateSegment(n uint64) (ids []base.RangeID) {
+	for id, t := range w.tails.of {
+		if t.records[0].ref.At.Segment() == n {
+			ids = append(ids, id)
+		}
+	}
+	slices.Sort(ids)
+	w.box.put(func(ev *raftgroup.Events) {
+		for _, id := range ids {
+			ev.Admin = append(ev.Admin, raftgroup.Admin{Range: id, Truncate: w.tails.of[id].lastIn(n)})
+		}
+	})
+	return ids
+}
+
+// lastIn returns the index of the last entry in the segments up to n, or 0.
+func (t *tail) lastIn(n uint64) (index uint64) {
+	for i := 0; i < len(t.records) && t.records[i].ref.At.Segment() <= n; i++ {
+		index = t.records[i].last
+	}
+	return index
+}
+
+// moveEntries moves some entries from the expired segment to the engine. They need no sync, because the segment stays until they are durable.
+func (w *worker) moveEntries(x *expiry) error {
+	b := w.s.eng.NewBatch()
+	defer b.Close()
+	for len(x.ranges) > 0 && b.Len() < moveBytes {
+		id := x.ranges[0]
+		t := w.tails.of[id]
+		if t == nil || t.records[0].ref.At.Segment() > x.segment {
+			x.ranges = x.ranges[1:]
+			continue
+		}
+		entries, err := w.tails.read(id, t.first)
+		if err == nil {
+			err = w.appender.appendEntries(b, &raftgroup.Append{Range: id, Entries: entries})
+		}
+		if err != nil {
+			return err
+		}
+		w.tails.dropUpTo(id, t.records[0].last)
+	}
+	if b.Empty() {
+		return nil
+	}
+	return b.CommitNoSync()
+}
+
+func (s *Store) releaseSegment() {
+	if err := s.log.Release(); err != nil {
+		s.fatal(err)
+	} else if s.log.Expired() != 0 {
+		s.wakeWorkers()
+	}
+}
+
+func (s *Store) wakeWorkers() {
+	for _, w := range s.workers {
+		w.box.wake()
+	}
+}
