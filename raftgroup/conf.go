@@ -1,13 +1,11 @@
 package raftgroup
 
 import (
-	"encoding/binary"
 	"slices"
 
 	"go.etcd.io/raft/v3/raftpb"
 
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/internal/base"
 )
 
 // ConfState returns the Raft configuration of a descriptor, which alone determines the voters. In a joint
@@ -48,26 +46,4 @@ func sameIDs(a, b []uint64) bool {
 	slices.Sort(a)
 	slices.Sort(b)
 	return slices.Equal(a, b)
-}
-
-// proposalHeader is the size of the encoded ProposalID that precedes a command.
-const proposalHeader = 16
-
-// EncodeProposal prepends the proposal ID to a command. The result is the data of an entry, or the context of a conf
-// change.
-func EncodeProposal(id ProposalID, command []byte) []byte {
-	b := make([]byte, proposalHeader, proposalHeader+len(command))
-	binary.BigEndian.PutUint64(b, uint64(id.Node))
-	binary.BigEndian.PutUint64(b[8:], id.Seq)
-	return append(b, command...)
-}
-
-// DecodeProposal decodes the result of EncodeProposal. ok is false if the data contains no proposal.
-func DecodeProposal(data []byte) (id ProposalID, command []byte, ok bool) {
-	if len(data) < proposalHeader {
-		return ProposalID{}, nil, false
-	}
-	id.Node = base.NodeID(binary.BigEndian.Uint64(data))
-	id.Seq = binary.BigEndian.Uint64(data[8:])
-	return id, data[proposalHeader:], true
 }

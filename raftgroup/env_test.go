@@ -356,7 +356,7 @@ func (w *world) applyEntry(n *testNode, r *diskReplica, e *raftpb.Entry, out *Ap
 		}
 		data = cc.Context
 	}
-	id, cmd, ok := DecodeProposal(data)
+	id, cmd, ok := decodeProposal(data)
 	if !ok {
 		return
 	}
@@ -498,7 +498,7 @@ func describe(m *Message) string {
 		return fmt.Sprintf("%s at term %d", [...]string{FortifyRequest: "fortify", FortifyGrant: "fortified", FortifyRelease: "released", FortifyQuery: "query", FortifyReleaseAck: "release acknowledged"}[f.Kind], f.Term)
 	}
 	s := raft.DescribeMessage(m.Raft, func(b []byte) string {
-		_, cmd, ok := DecodeProposal(b)
+		_, cmd, ok := decodeProposal(b)
 		if !ok {
 			return fmt.Sprintf("%q", b)
 		}

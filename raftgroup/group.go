@@ -264,7 +264,7 @@ func (l *Loop) emitAppend(g *group, m *raftpb.Message) {
 	if len(m.GetEntries()) > 0 {
 		a.Entries = m.GetEntries()
 		a.OldLast = g.log.append(a.Entries)
-		g.proposals.onAppend(a.Entries)
+		l.commands = g.proposals.onAppend(a.Entries, l.commands)
 	}
 	if g.idUnwritten {
 		a.ReplicaID, g.idUnwritten = g.replica, false

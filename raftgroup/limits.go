@@ -13,6 +13,8 @@ const (
 	readRounds = 4
 	// maxMessageBytes limits the entries in one MsgApp: more than a maximum request, far less than a frame.
 	maxMessageBytes = 1 << 20
+	// maxBatchBytes limits an entry with several commands. Its fixed cost is then below 1 %, and the limits that count entries keep a meaning.
+	maxBatchBytes = 64 << 10
 	// maxApplyBytes limits the entries of one apply batch, so that a single range cannot occupy an applier for long.
 	maxApplyBytes = 4 << 20
 	// maxUncommittedBytes limits a leader's proposed but uncommitted entries. Further proposals are throttled.

@@ -162,7 +162,7 @@ func TestProposalsOfStepAreOneAppend(t *testing.T) {
 		t.Fatalf("got %d appends, and messages %v", len(eff.Appends), said(eff))
 	}
 	for i, e := range eff.Appends[0].Entries {
-		if id, cmd, ok := DecodeProposal(e.GetData()); !ok || id != (ProposalID{1, uint64(i)}) || cmd[0] != byte(i) {
+		if id, cmd, ok := decodeProposal(e.GetData()); !ok || id != (ProposalID{1, uint64(i)}) || cmd[0] != byte(i) {
 			t.Fatalf("entry %d: got %v %v", i, id, cmd)
 		}
 	}

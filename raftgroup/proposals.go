@@ -29,25 +29,28 @@ type appendedProposal struct {
 // onElected assumes that the log of a new leader ends with an unapplied conf change, because it cannot tell.
 func (p *proposals) onElected(last uint64) { p.lastConfChange = last }
 
-// onAppend finds the log positions of proposals that were just passed to Raft.
-func (p *proposals) onAppend(entries []*raftpb.Entry) {
+// onAppend finds the log positions of proposals that were just passed to Raft. It returns buf for reuse.
+func (p *proposals) onAppend(entries []*raftpb.Entry, buf []Command) []Command {
 	for _, e := range entries {
 		if len(p.unappended) == 0 {
-			return
+			break
 		}
-		id, ok := entryID(e)
-		at := slices.Index(p.unappended, id)
-		if !ok || at < 0 {
-			continue
+		buf = commandsOf(e, buf)
+		for _, c := range buf {
+			at := slices.Index(p.unappended, c.ID)
+			if at < 0 {
+				continue
+			}
+			p.dropped = append(p.dropped, p.unappended[:at]...)
+			p.unappended = p.unappended[at+1:]
+			p.insert(appendedProposal{e.GetIndex(), e.GetTerm(), c.ID})
+			if e.GetType() != raftpb.EntryNormal {
+				p.lastConfChange = e.GetIndex()
+			}
 		}
-		p.dropped = append(p.dropped, p.unappended[:at]...)
-		p.unappended = p.unappended[at:]
-		p.insert(appendedProposal{e.GetIndex(), e.GetTerm(), id})
-		if e.GetType() != raftpb.EntryNormal {
-			p.lastConfChange = e.GetIndex()
-		}
-		p.unappended = p.unappended[1:]
+		buf = base.Emptied(buf)
 	}
+	return buf
 }
 
 // insert adds a proposal in index order. Proposals of an earlier term may have higher indexes, if the log was
@@ -132,19 +135,21 @@ func (p *proposals) failAll(why error, failed []Failed) []Failed {
 	return failed
 }
 
-// entryID returns the ID of the proposal in an entry.
-func entryID(e *raftpb.Entry) (ProposalID, bool) {
+// commandsOf appends the commands of an entry to dst.
+func commandsOf(e *raftpb.Entry, dst []Command) []Command {
 	data := e.GetData()
 	if e.GetType() == raftpb.EntryConfChangeV2 {
 		var cc raftpb.ConfChangeV2
 		if proto.Unmarshal(data, &cc) != nil {
-			return ProposalID{}, false
+			return dst
 		}
 		data = cc.GetContext()
 	}
-	id, _, ok := DecodeProposal(data)
-	return id, ok
+	return DecodeCommands(dst, data)
 }
+
+// BatchCommands lets the loop put several commands into one entry from now on. All replicas must be able to apply such entries.
+func (l *Loop) BatchCommands() { l.batchBytes = int(min(maxBatchBytes, l.cfg.MaxMessageBytes)) }
 
 // propose handles a proposal. All proposals of a step for a range are passed to Raft together.
 func (l *Loop) propose(p *Proposal) {
@@ -204,9 +209,10 @@ func (l *Loop) stepCommands(g *group, ps []Proposal) {
 	if len(ps) == 0 {
 		return
 	}
-	entries := make([]*raftpb.Entry, len(ps))
-	for i := range ps {
-		entries[i] = &raftpb.Entry{Data: EncodeProposal(ps[i].ID, ps[i].Data)}
+	var entries []*raftpb.Entry
+	for rest := ps; len(rest) > 0; {
+		data, n := encodeCommands(rest, l.batchBytes)
+		entries, rest = append(entries, &raftpb.Entry{Data: data}), rest[n:]
 	}
 	l.stepEntries(g, entries, ps)
 }

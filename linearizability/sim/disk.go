@@ -117,7 +117,7 @@ type faultyEngine struct {
 	engine.Engine
 	deferSync        bool // sync when the returned function is called, not at the commit
 	err              error
-	point            func(name string)
+	point, count     func(name string)
 	onReplicaCreated func(id base.RangeID, replica uint64)
 	onHardState      func(id base.RangeID, hard []byte)
 }
@@ -146,6 +146,14 @@ type faultySegments struct {
 func (d faultySegments) OpenWritable(n uint64) (engine.File, error) {
 	f, err := d.SegmentDir.OpenWritable(n)
 	return faultySegment{f, d.engine}, err
+}
+
+// Rename implements engine.SegmentDir.
+func (d faultySegments) Rename(from, to uint64) error {
+	if from != 0 {
+		d.engine.count("log segments recycled")
+	}
+	return d.SegmentDir.Rename(from, to)
 }
 
 type faultySegment struct {

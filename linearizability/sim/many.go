@@ -237,6 +237,7 @@ var requiredSituations = [...]string{
 	"watches with a broken stream", "watch progress notifications", "watch pulls", "watch pulls in several pages", "revision bumps of idle ranges",
 	"leases granted", "leases attached to another range", "leases expired", "leases expired in several ranges",
 	"shard requests served", "shard hand-overs", "shard copies built", "shard copies failed halfway", "shard copies rewound", "shard copies deleted", "agents detached",
+	"entries with several commands", "log segments recycled",
 }
 
 // UnreachedSituations returns the required situations that did not occur.

@@ -129,8 +129,9 @@ func (n *node) start() {
 		return
 	}
 	_, lazy := n.disk.(*pebbleDisk)
-	p.eng = &faultyEngine{Engine: eng, deferSync: lazy, point: p.reachPoint, onReplicaCreated: func(id base.RangeID, replica uint64) { w.rules.checkSplitReplica(p, id, replica) },
-		onHardState: func(id base.RangeID, hard []byte) { w.rules.checkSplitHardState(p, id, hard) }}
+	p.eng = &faultyEngine{Engine: eng, deferSync: lazy, point: p.reachPoint, count: w.count,
+		onReplicaCreated: func(id base.RangeID, replica uint64) { w.rules.checkSplitReplica(p, id, replica) },
+		onHardState:      func(id base.RangeID, hard []byte) { w.rules.checkSplitHardState(p, id, hard) }}
 	p.store, err = store.New(store.Config{
 		Engine: p.eng, Node: n.id, Incarnation: n.incarnation, Loops: 1, Seed: n.rand.Uint64(),
 		Clock: func() base.Instant { return n.clock.read(w.now) }, LogKeepEntries: uint64(w.plan.LogKeep), HibernateAfter: w.plan.HibernateAfter, DeleteBytes: deleteBytes,

@@ -301,16 +301,29 @@ func (r *rules) checkApply(p *process, a *raftgroup.Apply) {
 
 // checkAppliedOnce checks that a retry does not apply a put twice. Puts have unique values; deletions and compactions may be identical.
 func (r *rules) checkAppliedOnce(id base.RangeID, e *raftpb.Entry) {
-	const proposalID = 16 // length of the id that precedes the command
-	if e.GetType() != raftpb.EntryNormal || len(e.GetData()) <= proposalID {
+	if e.GetType() != raftpb.EntryNormal {
 		return
 	}
-	at := rangeData{id, xxhash.Sum64(e.GetData()[proposalID:])}
+	commands := raftgroup.DecodeCommands(nil, e.GetData())
+	if len(commands) > 1 {
+		r.w.count("entries with several commands")
+	}
+	for i, c := range commands {
+		r.recordCommand(id, e, int64(i), c.Data)
+	}
+}
+
+// positionsPerEntry leaves a position for each command of an entry.
+const positionsPerEntry = 1 << 12
+
+// recordCommand records the n-th command of an entry.
+func (r *rules) recordCommand(id base.RangeID, e *raftpb.Entry, n int64, command []byte) {
+	at := rangeData{id, xxhash.Sum64(command)}
 	in := keyspaceData{r.w.byID[id].ks, at.sum}
 	place := r.offset[id] + int64(e.GetIndex())
-	r.positions[in] = max(place, r.positions[in]) // an earlier one was applied without effect
+	r.positions[in] = max(place*positionsPerEntry+n, r.positions[in]) // an earlier one was applied without effect
 	cmd := &kvpb.Command{}
-	if proto.Unmarshal(e.GetData()[proposalID:], cmd) != nil {
+	if proto.Unmarshal(command, cmd) != nil {
 		return
 	}
 	if s := cmd.GetSplit(); s != nil {

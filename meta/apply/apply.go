@@ -138,7 +138,8 @@ type pass struct {
 	self  base.NodeID
 	out   *Result
 
-	written []eval.Event // events of the current command, if enabled
+	commands []raftgroup.Command // of the current entry
+	written  []eval.Event        // events of the current command, if enabled
 }
 
 // resetCaches drops cached keys and leases, after the range's keys have changed.
@@ -178,10 +179,19 @@ func (p *pass) entry(e *raftpb.Entry) error {
 	default:
 		return p.corrupt(e, fmt.Errorf("unknown entry type %s", e.GetType()))
 	}
-	id, body, ok := raftgroup.DecodeProposal(data)
-	if !ok {
+	if p.commands = raftgroup.DecodeCommands(p.commands[:0], data); len(p.commands) == 0 {
 		return p.corrupt(e, errNoProposal)
 	}
+	for _, c := range p.commands {
+		if err := p.proposal(e, c.ID, c.Data, change); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// proposal applies one of the commands of an entry, independently of the others.
+func (p *pass) proposal(e *raftpb.Entry, id raftgroup.ProposalID, body []byte, change *raftpb.ConfChangeV2) error {
 	cmd := &kvpb.Command{}
 	if err := proto.Unmarshal(body, cmd); err != nil {
 		return p.corrupt(e, err)

@@ -93,14 +93,15 @@ func (s *Store) keysOfOwnCommand(entries []*raftpb.Entry, follow uint64) (load.S
 		if e.GetType() != raftpb.EntryNormal {
 			continue
 		}
-		id, body, ok := raftgroup.DecodeProposal(e.GetData())
-		if !ok || id.Node != s.node {
-			continue
+		for _, c := range slices.Backward(raftgroup.DecodeCommands(nil, e.GetData())) {
+			if c.ID.Node != s.node {
+				continue
+			}
+			if follow == 0 {
+				return load.OfCommand(c.Data)
+			}
+			follow--
 		}
-		if follow == 0 {
-			return load.OfCommand(body)
-		}
-		follow--
 	}
 	return load.Span{}, false
 }

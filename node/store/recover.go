@@ -1,6 +1,8 @@
 package store
 
 import (
+	"slices"
+
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
@@ -67,11 +69,14 @@ func (s *logStore) describeTail(out *recoverypb.Replica, truncated uint64, creat
 		if i == out.LastIndex {
 			out.LastTerm = entries[0].GetTerm()
 		}
-		_, body, ok := raftgroup.DecodeProposal(entries[0].GetData())
-		cmd := &kvpb.Command{}
-		if ok && entries[0].GetType() == raftpb.EntryNormal && proto.Unmarshal(body, cmd) == nil && cmd.NowMicros > 0 {
-			out.LastWriteUnixMicros = createdMicros + cmd.NowMicros
-			return nil
+		if entries[0].GetType() != raftpb.EntryNormal {
+			continue
+		}
+		for _, c := range slices.Backward(raftgroup.DecodeCommands(nil, entries[0].GetData())) {
+			if cmd := (&kvpb.Command{}); proto.Unmarshal(c.Data, cmd) == nil && cmd.NowMicros > 0 {
+				out.LastWriteUnixMicros = createdMicros + cmd.NowMicros
+				return nil
+			}
 		}
 	}
 	return nil

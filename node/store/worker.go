@@ -65,6 +65,7 @@ func (w *worker) pass(watch func(*raftgroup.Effects)) (wake base.Instant, err er
 	ev, calls := w.box.take()
 	if !w.appender.segmented && w.s.newFormats.Load() {
 		w.appender.segmented = true
+		w.loop.BatchCommands()
 	}
 	eff, err := w.loop.Step(w.s.Now(), ev)
 	if err != nil {
