@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/keys"
+	"github.com/cairndb/cairn/kv/versioncache"
 )
 
 func put(key string) *pb.RequestOp {
@@ -314,7 +315,7 @@ func TestRangesShareAPass(t *testing.T) {
 		t.Run(kind.name, func(t *testing.T) {
 			e := kind.open(t)
 			envs := []*eval.Env{newEnv(4), newEnv(5), newEnv(6)}
-			heads := []*eval.LatestVersions{eval.NewLatestVersions(2), eval.NewLatestVersions(2), nil}
+			heads := []*eval.LatestVersions{eval.NewLatestVersions(versioncache.New(0, 0)), eval.NewLatestVersions(versioncache.New(0, 0)), nil}
 			for round := range 3 {
 				b := e.NewIndexedBatch()
 				p := eval.NewApplier(b)

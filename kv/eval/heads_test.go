@@ -12,19 +12,23 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/kv/versioncache"
 )
 
-// TestVersionCacheChangesNoResult: the cache of latest versions does not change any response or write, regardless of its size.
+// TestVersionCacheChangesNoResult: the cache of latest versions does not change any response or write, whatever it evicts.
 func TestVersionCacheChangesNoResult(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		with, without := engine.NewMem(), engine.NewMem()
-		heads := NewLatestVersions(rapid.IntRange(1, 8).Draw(rt, "limit"))
+		heads := NewLatestVersions(versioncache.New(0, 0))
 		env := [2]Env{}
 		for i := range env {
 			env[i] = Env{Keyspace: base.KeyspaceDefault, Counters: FirstCounters(), WantResponse: true}
 		}
 		for range rapid.IntRange(1, 40).Draw(rt, "commands") {
 			cmd := drawWrite(rt)
+			if rapid.Bool().Draw(rt, "evict") {
+				heads.forgetKeys()
+			}
 			var got [2]string
 			for i, e := range []engine.Engine{with, without} {
 				b := e.NewIndexedBatch()

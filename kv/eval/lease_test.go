@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/keys"
+	"github.com/cairndb/cairn/kv/versioncache"
 )
 
 // testRange is the range of newEnv.
@@ -64,7 +65,7 @@ func TestDeleteLeasedDeletesKeysOfOneLease(t *testing.T) {
 	grant(t, e, -4)
 	b := e.NewIndexedBatch()
 	p := eval.NewApplier(b)
-	p.Remember(eval.NewLatestVersions(8))
+	p.Remember(eval.NewLatestVersions(versioncache.New(0, 0)))
 	put := func(key string, lease int64) {
 		t.Helper()
 		raw, err := proto.Marshal(&pb.PutRequest{Key: []byte(key), Value: []byte("v"), Lease: lease})

@@ -13,6 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/kv/versioncache"
 )
 
 // TestDeleteLeasedMatchesDeletionOfEachKey: the end of a lease has the same effect on each of its keys as a deletion of the key: a tombstone in a
@@ -92,7 +93,7 @@ func (m *many) fill() {
 func (m *many) end() {
 	var events []eval.Event
 	m.env.Events, m.env.WantPrev = &events, rapid.Bool().Draw(m.T, "prev")
-	heads := eval.NewLatestVersions(64)
+	heads := eval.NewLatestVersions(versioncache.New(0, 0))
 	b := m.begin()
 	m.p.Remember(heads)
 	m.put("k00000", 3)

@@ -57,7 +57,7 @@ func (w *write) set(prefix []byte, rec *Record) error {
 	case rec.Tombstone:
 		p.heads.put(prefix, head{})
 	default:
-		p.heads.put(prefix, head{create: rec.Create, version: rec.Version, lease: rec.Lease})
+		p.heads.put(prefix, head{Create: rec.Create, Version: rec.Version, Lease: rec.Lease})
 	}
 	return w.find.recordWrite(prefix)
 }
@@ -156,7 +156,7 @@ func (w *write) previous(req *pb.PutRequest, respond bool) (Record, bool, error)
 	prefix := f.key[:len(f.key)-keys.RevisionLen]
 	if !req.GetIgnoreValue() && !(respond && req.GetPrevKv()) && !w.wantsPrev() {
 		if h, ok := w.p.heads.get(prefix); ok {
-			return Record{Create: h.create, Version: h.version, Lease: h.lease}, h.version != 0, nil
+			return Record{Create: h.Create, Version: h.Version, Lease: h.Lease}, h.Version != 0, nil
 		}
 	}
 	rec, existed, err := f.findLive(w.ks, req.GetKey(), newest)

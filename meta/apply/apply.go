@@ -21,6 +21,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/kv/versioncache"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/raftgroup"
@@ -37,6 +38,8 @@ type Replica struct {
 	grants   int64 // sequence number of the last lease grant
 	bulk     *eval.BulkDeletes
 	heads    *eval.LatestVersions // nil until the first command
+
+	cache *versioncache.Cache // for heads
 
 	wantEvents, wantPrev bool
 }
@@ -98,6 +101,9 @@ func (r *Replica) AppliedTerm() uint64 { return r.applied.term }
 // WantEvents sets whether Apply returns events for the range's keys, and whether these include the previous versions.
 func (r *Replica) WantEvents(events, prev bool) { r.wantEvents, r.wantPrev = events, prev }
 
+// UseCache makes the replica keep the latest versions of its keys in a shared cache, instead of a small one of its own.
+func (r *Replica) UseCache(c *versioncache.Cache) { r.cache = c }
+
 // Apply applies entries, which must directly follow the previous ones, and writes their effects to the indexed batch of a pass. Ranges can share a
 // pass and its engine iterator, which accounts for most of the cost of a single command. Only proposals of self get responses. After an
 // error the batch must not be committed.
@@ -105,8 +111,11 @@ func (r *Replica) Apply(data *eval.Applier, entries []*raftpb.Entry, self base.N
 	*out = Result{Applied: raftgroup.Applied{Range: r.id}, Outcomes: out.Outcomes[:0]}
 	before := *r
 	mine := desc.ReplicaOn(r.desc, self)
+	if r.cache == nil {
+		r.cache = versioncache.New(0, 0)
+	}
 	if r.heads == nil {
-		r.heads = eval.NewLatestVersions(latestVersionsPerRange)
+		r.heads = eval.NewLatestVersions(r.cache)
 	}
 	p := pass{Replica: r, batch: data.Batch(), data: data, self: self, out: out}
 	data.Remember(r.heads)

@@ -6,9 +6,6 @@ const (
 	// deletions use several entries. maxBulkDeletes limits the unfinished ones of a range.
 	DeleteBytes    = 4 << 20
 	maxBulkDeletes = 16
-	// latestVersionsPerRange is half the maximum number of keys per range whose latest version is cached, without the value, at about 120 bytes each.
-	// Frequently written keys need no engine lookup.
-	latestVersionsPerRange = 16 << 10
 	// leaseSpans limits the spans in a lease's record. Above that, two neighbouring spans are merged, which costs an extra detachment in each range
 	// between them. leaseDetachGroups is the number of lease groups for which a range stores the latest detachment. An attachment that races with a
 	// detachment in its group is repeated, so thousands of detachments per second delay few.

@@ -15,6 +15,8 @@ const (
 	// entryCacheBytes limits the cache of Raft entries read for lagging followers: about what one of them lacks after a restart. Several followers
 	// often need the same entries.
 	entryCacheBytes = 8 << 20
+	// versionCacheBytes limits the cache of latest versions: a million keys. A put of any other key looks it up in the engine, on every replica.
+	versionCacheBytes = 32 << 20
 	// moveBytes limits the entries that one pass moves from an expired log segment to the engine. With the smallest entries, that takes a few
 	// milliseconds.
 	moveBytes = 64 << 10

@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/internal/histogram"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/segments"
+	"github.com/cairndb/cairn/kv/versioncache"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/raftgroup/support"
@@ -107,6 +108,7 @@ type Store struct {
 
 	log          *segments.Log // nil before Start
 	cache        *entryCache
+	versions     *versioncache.Cache
 	waiters      *waiters
 	workers      []*worker
 	snapshots    *snapshots
@@ -161,6 +163,7 @@ func New(cfg Config) (*Store, error) {
 		expiry: make(chan struct{}), loads: allLoadStats{of: make(map[base.RangeID]*loadStats)},
 	}
 	s.nextID.Store(s.FirstID())
+	s.versions = versioncache.New(versionCacheBytes, cfg.Seed)
 	s.SetClusterVersion(cfg.ClusterVersion)
 	s.exec = &goroutines{s: s}
 	s.snapshots, s.compactor = newSnapshots(s), newCompactor(s)
