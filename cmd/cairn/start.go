@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"net/http/pprof"
 	"os/signal"
-	"runtime/debug"
 	"strings"
 	"syscall"
 	"time"
@@ -32,10 +31,6 @@ import (
 // exitPermanent is the exit code of a node that would fail again if it were restarted unchanged, so that a supervisor can leave it stopped.
 // Codes up to 7 have other meanings for systemd or in other commands.
 const exitPermanent = 10
-
-// gcPercent makes the garbage collector run when the heap has grown by 50 %. A node runs next to a database and should be small: with a million keys
-// and under load it used 115 to 120 MB, and 145 to 150 MB with Go's default of 100 %. This costs about 5 % of a loaded node's CPU time.
-const gcPercent = 50
 
 // startFlags are the flags of cairn start, unparsed.
 type startFlags struct {
@@ -139,7 +134,7 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 		go agent.supervise(ctx, cfg.Logger)
 	}
 	if e.getenv("GOGC") == "" {
-		debug.SetGCPercent(gcPercent)
+		paceGC()
 	}
 	p := &process{store: f.store, binaries: f.binaries, launcher: launcher, command: f.restartCommand, supervised: f.supervised || f.binaries != "",
 		log: cfg.Logger, requested: make(chan *metapb.RestartTarget, 1)}
