@@ -79,7 +79,7 @@ func (r *runner) pairs(ctx context.Context, s target, planned []pair, round int,
 		for _, side := range p.order {
 			b, err := r.block(ctx, s, n, p.workload, side)
 			if err != nil {
-				return nil, err
+				return blocks[:2*n], err // the complete pairs
 			}
 			blocks = append(blocks, b)
 		}

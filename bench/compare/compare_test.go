@@ -161,7 +161,7 @@ func TestPrint(t *testing.T) {
 	r.Loops = r.Rows[:1]
 	r.Machine.Cores, r.Blocks = 2, blocks
 	r.Blocks[1].OtherPrograms = 1500 * time.Millisecond
-	r.Stored = []Stored{{Side: B, Keys: 1000, Memory: proc.Usage{RSS: 123e6}}}
+	r.Memory[B] = proc.Usage{RSS: 123e6}
 	var text bytes.Buffer
 	if err := r.Print(&text); err != nil {
 		t.Fatal(err)
@@ -169,7 +169,7 @@ func TestPrint(t *testing.T) {
 	for _, want := range []string{
 		"seed 42", "put × 1 ", "2.00 [2.00–2.00]", "1/1", "0/1 noisy", "put, 64 clients: etcd: 1 operations failed, the first with: refused",
 		"1 of 3 pairs were noisy", "In 1 rows", "rate with 48 groups divided by rate with 1 group", "In 1 of 4 blocks, other programs used more than 10 % of the CPU (at most 1.50 cores)",
-		"a note", "cairn after all blocks", "etcd, new, 1000 keys          123",
+		"a note", "cairn after all blocks", "etcd after all blocks          123",
 	} {
 		if !strings.Contains(text.String(), want) {
 			t.Errorf("got no %q in the table:\n%s", want, text.String())

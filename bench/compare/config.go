@@ -15,21 +15,19 @@ type Config struct {
 	Conns      int           `json:"conns"`
 	Ops        []string      `json:"ops"`
 	Clients    []int         `json:"clients"`
-	Stored     int           `json:"stored"`       // number of keys for the memory measurement
 	Groups     []int         `json:"groups"`       // numbers of Raft groups of the loops; the first is the reference
 	LoopPairs  int           `json:"loop_pairs"`   // of blocks, per number of groups
 	LoopLength time.Duration `json:"loop_len_ns"`  // of a block
 	LoopClient int           `json:"loop_clients"` // concurrent proposals
 }
 
-// Full returns a configuration for reliable results, with five pairs of 5 s per workload. It takes less than 10 minutes.
+// Full returns a configuration for reliable results, with five pairs of 5 s per workload. It takes about 7 minutes.
 func Full(seed uint64) Config {
 	return Config{
 		Seed: seed, Pairs: 5, Length: 5 * time.Second, Warmup: 700 * time.Millisecond,
 		Pause: 150 * time.Millisecond, Probe: 150 * time.Millisecond,
-		Keys: 10_000, ValueBytes: 128, Conns: 6,
-		Ops: []string{"put", "get", GetAtLeader}, Clients: []int{1, 64, 512},
-		Stored: 1_000_000,
+		Keys: 10_000, ValueBytes: 256, Conns: 6,
+		Ops: []string{"put", "get"}, Clients: []int{1, 64, 512},
 		Groups: []int{1, 48}, LoopPairs: 3, LoopLength: 3 * time.Second, LoopClient: 512,
 	}
 }
@@ -39,7 +37,6 @@ func Quick(seed uint64) Config {
 	c := Full(seed)
 	c.Pairs, c.Length, c.Warmup = 2, 1750*time.Millisecond, 400*time.Millisecond
 	c.LoopPairs, c.LoopLength = 1, 2*time.Second
-	c.Stored = 0
 	return c
 }
 

@@ -3,7 +3,6 @@ package compare
 import (
 	"context"
 	"errors"
-	"fmt"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -28,8 +27,7 @@ type Suite struct {
 	Profiles string
 	// Dir is the directory for stores and logs. They are not deleted.
 	Dir string
-	// Budget limits the duration of the run. If it is exceeded, all pairs after the first round are skipped, and so is the measurement of
-	// stored keys.
+	// Budget limits the duration of the run. If it is exceeded, all pairs after the first round are skipped.
 	Budget time.Duration
 	// Logf reports progress.
 	Logf func(format string, args ...any)
@@ -49,7 +47,6 @@ type Result struct {
 	Rows         []Row      `json:"rows"`
 	// Memory of all three processes after all blocks.
 	Memory [2]proc.Usage `json:"memory"`
-	Stored []Stored      `json:"stored,omitempty"`
 	Loops  []Row         `json:"loops,omitempty"`
 	// Scaling compares the rates of different numbers of groups.
 	Scaling []Scaling `json:"scaling,omitempty"`
@@ -66,21 +63,13 @@ type Machine struct {
 	Probe  time.Duration `json:"probe_ns"`     // first probe
 }
 
-// Stored is the memory of a newly started cluster after storing many keys.
-type Stored struct {
-	Side   Side       `json:"side"`
-	Keys   int        `json:"keys"`
-	Rate   float64    `json:"keys_per_second"` // while storing the keys
-	Memory proc.Usage `json:"memory"`
-}
-
 // Scaling is the rate with a number of groups, divided by the rate with the first number, for each side.
 type Scaling struct {
 	Groups int       `json:"groups"`
 	Sides  [2]Spread `json:"sides"`
 }
 
-// Run runs the suite.
+// Run runs the suite. If it fails after it has begun to measure, it returns the results so far with the error.
 func (s *Suite) Run(ctx context.Context) (_ *Result, err error) {
 	s.deadline = time.Now().Add(s.Budget)
 	if err := os.MkdirAll(s.Dir, 0o755); err != nil {
@@ -98,9 +87,9 @@ func (s *Suite) Run(ctx context.Context) (_ *Result, err error) {
 	if err := result.Machine.describe(r); err != nil {
 		return nil, err
 	}
-	for _, part := range []func(context.Context, *runner, *Result) error{s.runServers, s.runLoops, s.runStored} {
+	for _, part := range []func(context.Context, *runner, *Result) error{s.runServers, s.runLoops} {
 		if err := part(ctx, r, result); err != nil {
-			return nil, err
+			return result, err
 		}
 	}
 	return result, nil
@@ -156,21 +145,16 @@ func (s *Suite) runServers(ctx context.Context, r *runner, result *Result) (err 
 	workloads := s.Config.workloads()
 	blocks, err := r.pairs(ctx, target, plan(workloads, s.Config.Pairs, s.Config.Seed), len(workloads),
 		s.deadline.Add(-s.loopsDuration()))
-	if err != nil {
-		return err
-	}
-	for i := range result.Memory {
-		if result.Memory[i], err = target.usage(Side(i)); err != nil {
-			return err
-		}
-	}
 	for _, b := range blocks {
 		other := 1 - b.Side
 		result.IdleInBlocks[other] = max(result.IdleInBlocks[other], b.IdleSideCPU.Seconds()/b.Report.Seconds)
 	}
 	result.Rows = summarize(workloads, blocks)
 	result.Blocks = append(result.Blocks, blocks...)
-	return nil
+	for i := 0; err == nil && i < len(result.Memory); i++ {
+		result.Memory[i], err = target.usage(Side(i))
+	}
+	return err
 }
 
 // loopsDuration estimates the duration of runLoops.
@@ -191,15 +175,12 @@ func (s *Suite) runLoops(ctx context.Context, r *runner, result *Result) error {
 	workloads := s.Config.loopWorkloads()
 	target := &loops{config: s.Config, binaries: s.Loops, dir: s.Dir}
 	blocks, err := r.pairs(ctx, target, plan(workloads, s.Config.LoopPairs, s.Config.Seed+1), len(workloads), s.deadline)
-	if err != nil {
-		return err
-	}
 	result.Loops = summarize(workloads, blocks)
 	result.Blocks = append(result.Blocks, blocks...)
 	for _, workload := range workloads[1:] {
 		result.Scaling = append(result.Scaling, scaling(workloads[0], workload, blocks))
 	}
-	return nil
+	return err
 }
 
 // scaling compares the pairs of two workloads in the order in which they ran. It excludes noisy pairs unless one of the workloads has no others.
@@ -217,47 +198,4 @@ func scaling(first, other Workload, blocks []Block) Scaling {
 		result.Sides[side] = SpreadOf(ratios)
 	}
 	return result
-}
-
-// storedDuration estimates the duration of runStored for one side.
-const storedDuration = 45 * time.Second
-
-// runStored measures the memory of each side with many keys, in a new cluster.
-func (s *Suite) runStored(ctx context.Context, _ *runner, result *Result) error {
-	if s.Config.Stored == 0 {
-		return nil
-	}
-	for i := range s.Systems {
-		if time.Until(s.deadline) < storedDuration {
-			result.Notes = append(result.Notes, fmt.Sprintf("memory of %s with %d keys: skipped, out of time", s.Names[i], s.Config.Stored))
-			continue
-		}
-		stored, err := s.store(ctx, Side(i))
-		if err != nil {
-			return err
-		}
-		result.Stored = append(result.Stored, stored)
-		s.Logf("%s: %d keys stored", s.Names[i], s.Config.Stored)
-	}
-	return nil
-}
-
-// store fills a new cluster, and measures its memory after a pause.
-func (s *Suite) store(ctx context.Context, side Side) (stored Stored, err error) {
-	const pause = 3 * time.Second // for flushes and compactions
-	c, err := peer.Start(ctx, s.Names[side], s.Systems[side], filepath.Join(s.Dir, s.Names[side]))
-	if err != nil {
-		return stored, err
-	}
-	defer func() { err = errors.Join(err, c.Stop()) }()
-	target := &servers{config: s.Config, loader: s.Loader}
-	report, err := target.preload(ctx, c, s.Config.Stored)
-	if err != nil {
-		return stored, err
-	}
-	if err := wait(ctx, pause); err != nil {
-		return stored, err
-	}
-	memory, err := c.Usage()
-	return Stored{Side: side, Keys: s.Config.Stored, Rate: report.Rate(), Memory: memory}, err
 }

@@ -44,6 +44,9 @@ func summarize(workloads []Workload, blocks []Block) []Row {
 	rows := make([]Row, 0, len(workloads))
 	for _, workload := range workloads {
 		all := pairsOf(workload, blocks)
+		if len(all) == 0 {
+			continue // the run failed before
+		}
 		kept := steady(all)
 		row := Row{Workload: workload, Pairs: len(all), Excluded: len(all) - len(kept)}
 		if len(kept) == 0 {

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/bench/load"
-	"github.com/cairndb/cairn/bench/proc"
 )
 
 // Print writes the result as text.
@@ -18,8 +17,8 @@ func (r *Result) Print(w io.Writer) error {
 	p.header(r)
 	if len(r.Rows) > 0 {
 		p.line("")
-		p.line(fmt.Sprintf("%s and %s: three processes each on loopback, %d B keys, %d B values, %d connections",
-			r.Names[A], r.Names[B], load.KeyBytes, r.Config.ValueBytes, r.Config.Conns))
+		p.line(fmt.Sprintf("%s and %s: three processes each on loopback, %d keys of %d B, %d B values, %d connections",
+			r.Names[A], r.Names[B], r.Config.Keys, load.KeyBytes, r.Config.ValueBytes, r.Config.Conns))
 		p.rows(r.Names, r.Rows, func(c Workload) string { return fmt.Sprintf("%s × %d", c.Op, c.Clients) })
 	}
 	p.memory(r)
@@ -98,21 +97,14 @@ func (p *printer) rows(names [2]string, rows []Row, title func(Workload) string)
 }
 
 func (p *printer) memory(r *Result) {
-	if len(r.Rows)+len(r.Stored) == 0 {
+	if len(r.Rows) == 0 {
 		return
 	}
 	p.line("")
-	p.workloads("", "resident MB", "not file-backed", "peak", "idle cores", "… in blocks of the other side")
-	memory := func(title string, m proc.Usage, more ...string) {
-		p.workloads(append([]string{title, mb(m.RSS), mb(m.Anon), mb(m.Peak)}, more...)...)
-	}
-	if len(r.Rows) > 0 {
-		for side, m := range r.Memory {
-			memory(r.Names[side]+" after all blocks", m, fmt.Sprintf("%.3f", r.Idle[side]), fmt.Sprintf("≤ %.3f", r.IdleInBlocks[side]))
-		}
-	}
-	for _, s := range r.Stored {
-		memory(fmt.Sprintf("%s, new, %d keys", r.Names[s.Side], s.Keys), s.Memory, "", "")
+	p.workloads("", "resident MB", "not file-backed", "peak", "GB written", "idle cores", "… in blocks of the other side")
+	for side, m := range r.Memory {
+		p.workloads(r.Names[side]+" after all blocks", mb(m.RSS), mb(m.Anon), mb(m.Peak), fmt.Sprintf("%.1f", float64(m.WriteBytes)/1e9),
+			fmt.Sprintf("%.3f", r.Idle[side]), fmt.Sprintf("≤ %.3f", r.IdleInBlocks[side]))
 	}
 	p.flush()
 }

@@ -1,10 +1,11 @@
 // Command bench compares Cairn with etcd, and Cairn's Raft loops with dragonboat's, on this machine. It builds and runs the programs, and prints a
 // table. README.md describes the method and the columns.
 //
-// It fails if a program cannot be built or run, but never because of a result.
+// It fails if a program cannot be built or run, but never because of a result. It then prints what it has measured so far.
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -14,7 +15,7 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
-	"slices"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -23,7 +24,7 @@ import (
 	"github.com/cairndb/cairn/bench/peer"
 )
 
-// Time limits of a run, without building.
+// Time limits of one comparison, without building.
 const (
 	fullBudget  = 9 * time.Minute
 	quickBudget = 105 * time.Second
@@ -31,29 +32,30 @@ const (
 
 // options contains the flags.
 type options struct {
-	quick, selfCheck, stored, profile bool
-	seed                              uint64
-	pairs                             int
-	length                            time.Duration
-	format, parts, save               string
+	quick, profile bool
+	seed           uint64
+	pairs          int
+	length         time.Duration
+	format, save   string
+	subject        string
+	peers, ops     []string
+	keys, clients  []int
 }
 
-// Parts of a run.
-const (
-	servers = "servers"
-	loops   = "loops"
-	memory  = "memory"
-)
+// dragonboat is the peer of the Raft loops. All other peers are servers.
+const dragonboat = "dragonboat"
 
 func main() {
 	var o options
-	flag.BoolVar(&o.quick, "quick", false, "run a rough comparison in less than 2 minutes")
-	flag.BoolVar(&o.selfCheck, "self-check", false, "compare etcd with etcd; all ratios must be near 1")
+	flag.BoolVar(&o.quick, "quick", false, "run a rough comparison with etcd 3.7 and 10,000 keys, in less than 2 minutes")
+	flag.StringVar(&o.subject, "subject", "cairn", "the `server` to measure: cairn, etcd-3.6, etcd-3.7, or the path of a Cairn binary followed by flags")
+	listFlag(&o.peers, "peers", "what to compare it with, in turn: servers as for -subject, or dragonboat (default etcd-3.7,etcd-3.6,dragonboat)", text)
+	listFlag(&o.keys, "keys", "numbers of stored keys, in turn (default 10000,1000000)", strconv.Atoi)
+	listFlag(&o.ops, "ops", "operations: put, get, get@leader (default put,get)", text)
+	listFlag(&o.clients, "clients", "numbers of clients (default 1,64,512)", strconv.Atoi)
 	flag.Uint64Var(&o.seed, "seed", 0, "seed for the order of blocks and the data; 0: random")
 	flag.IntVar(&o.pairs, "pairs", 0, "number of pairs of blocks per row; 0: default")
 	flag.DurationVar(&o.length, "length", 0, "duration of a block; 0: default")
-	flag.StringVar(&o.parts, "parts", strings.Join([]string{servers, loops, memory}, ","), "comma-separated `list` of parts to run")
-	flag.BoolVar(&o.stored, "million", false, "with -quick, also measure the memory with a million keys")
 	flag.BoolVar(&o.profile, "profile", false, "write CPU profiles of all servers to out/profiles, one set per row")
 	flag.StringVar(&o.format, "o", "text", "output format: text or json")
 	flag.StringVar(&o.save, "save", "", "also write the result as JSON to `file`")
@@ -66,6 +68,22 @@ func main() {
 		os.Exit(1)
 	}
 }
+
+// listFlag defines a flag with comma-separated values.
+func listFlag[T any](list *[]T, name, usage string, parse func(string) (T, error)) {
+	flag.Func(name, usage, func(values string) error {
+		for s := range strings.SplitSeq(values, ",") {
+			v, err := parse(s)
+			if err != nil {
+				return err
+			}
+			*list = append(*list, v)
+		}
+		return nil
+	})
+}
+
+func text(s string) (string, error) { return s, nil }
 
 func run(ctx context.Context, o options) error {
 	if o.format != "text" && o.format != "json" {
@@ -84,22 +102,28 @@ func run(ctx context.Context, o options) error {
 	logf := func(format string, args ...any) {
 		fmt.Fprintf(os.Stderr, "%6.1fs  %s\n", time.Since(start).Seconds(), fmt.Sprintf(format, args...))
 	}
-	suite, err := newSuite(ctx, o, out, logf)
+	suites, err := o.suites(ctx, &builder{out: out, logf: logf})
 	if err != nil {
 		return err
 	}
-	suite.Budget = fullBudget
-	if o.quick && !o.stored {
-		suite.Budget = quickBudget
+	var results []*compare.Result
+	for _, suite := range suites {
+		result, err := suite.Run(ctx)
+		if err != nil {
+			err = fmt.Errorf("%w\nserver logs: %s", err, suite.Dir)
+		}
+		if result != nil {
+			results = append(results, result)
+			err = errors.Join(err, o.output(results))
+		}
+		if err != nil {
+			return err
+		}
+		if err := os.RemoveAll(suite.Dir); err != nil {
+			return err
+		}
 	}
-	result, err := suite.Run(ctx)
-	if err != nil {
-		return fmt.Errorf("%w\nserver logs: %s", err, suite.Dir)
-	}
-	if err := os.RemoveAll(suite.Dir); err != nil {
-		return err
-	}
-	return output(o, result)
+	return nil
 }
 
 // lock creates the output directory and locks it for this run. Concurrent runs would overwrite each other's files and distort the results.
@@ -117,77 +141,81 @@ func lock(out string) (release func(), err error) {
 	return func() { _ = lock.Close() }, nil // closing releases the lock
 }
 
-// newSuite builds the programs to compare.
-func newSuite(ctx context.Context, o options, out string, logf func(string, ...any)) (*compare.Suite, error) {
-	parts := strings.Split(o.parts, ",")
-	for _, p := range parts {
-		if p != servers && p != loops && p != memory {
-			return nil, fmt.Errorf("-parts: unknown part %q, want %s, %s or %s", p, servers, loops, memory)
+// suites builds the programs, and returns a comparison for each peer and number of keys.
+func (o options) suites(ctx context.Context, b *builder) (suites []*compare.Suite, err error) {
+	peers, keys := []string{"etcd-3.7", "etcd-3.6", dragonboat}, []int{10_000, 1_000_000}
+	base := compare.Suite{Config: o.config(), Dir: filepath.Join(b.out, "run"), Budget: fullBudget, Logf: b.logf}
+	if o.quick {
+		peers, keys, base.Budget = peers[:1], keys[:1], quickBudget
+	}
+	if o.profile {
+		base.Profiles = filepath.Join(b.out, "profiles")
+	}
+	base.Loader = b.build(ctx, "load", ".", "./cmd/load")
+	base.Names[0], base.Systems[0] = o.server(ctx, b, o.subject)
+	for _, name := range orDefault(o.peers, peers) {
+		s := base
+		if name == dragonboat {
+			s.Config.Ops, s.LoopNames = nil, [2]string{"cairn's loops", dragonboat}
+			s.Loops = [2]string{b.build(ctx, "loops", "loops", "."), b.build(ctx, dragonboat, dragonboat, ".")}
+			suites = append(suites, &s)
+			continue
+		}
+		if s.Names[1], s.Systems[1] = o.server(ctx, b, name); s.Names[1] == s.Names[0] {
+			s.Names[1] += "-peer"
+		}
+		for _, s.Config.Keys = range orDefault(o.keys, keys) {
+			suites = append(suites, new(s))
 		}
 	}
-	s := &compare.Suite{Config: o.config(parts), Dir: filepath.Join(out, "run"), Logf: logf}
-	if o.profile {
-		s.Profiles = filepath.Join(out, "profiles")
-	}
-	b := builder{out: out, logf: logf}
-	s.Loader = b.build(ctx, "load", ".", "./cmd/load")
-	etcd := peer.Etcd{Path: b.build(ctx, "etcd", "etcd", "go.etcd.io/etcd/server/v3"), Profile: o.profile}
-	if o.selfCheck {
-		s.Names = [2]string{"etcd-1", "etcd-2"}
-		s.Systems = [2]peer.System{etcd, etcd}
-		return s, b.err
-	}
-	s.Names = [2]string{"cairn", "etcd"}
-	s.Systems = [2]peer.System{peer.Cairn{Path: b.build(ctx, "cairn", "..", "./cmd/cairn"), Profile: o.profile}, etcd}
-	if slices.Contains(parts, loops) {
-		s.LoopNames = [2]string{"cairn's loops", "dragonboat"}
-		s.Loops = [2]string{b.build(ctx, "loops", "loops", "."), b.build(ctx, "dragonboat", "dragonboat", ".")}
-	}
-	return s, b.err
+	return suites, b.err
 }
 
-// config returns the configuration of the suite.
-func (o options) config(parts []string) compare.Config {
-	seed := o.seed
-	if seed == 0 {
-		seed = rand.Uint64() >> 33 // short enough to type
+// server builds the server that a flag names.
+func (o options) server(ctx context.Context, b *builder, name string) (string, peer.System) {
+	if module, ok := map[string]string{"etcd-3.6": "etcd36", "etcd-3.7": "etcd"}[name]; ok {
+		return name, peer.Etcd{Path: b.build(ctx, name, module, "go.etcd.io/etcd/server/v3"), Profile: o.profile}
 	}
+	path, flags, _ := strings.Cut(name, " ")
+	if path == "cairn" {
+		path = b.build(ctx, path, "..", "./cmd/cairn")
+	}
+	return filepath.Base(path), peer.Cairn{Path: path, Extra: strings.Fields(flags), Profile: o.profile}
+}
+
+func orDefault[T any](list, fallback []T) []T {
+	if len(list) == 0 {
+		return fallback
+	}
+	return list
+}
+
+// config returns the configuration that all comparisons share.
+func (o options) config() compare.Config {
+	seed := cmp.Or(o.seed, rand.Uint64()>>33) // short enough to type
 	c := compare.Full(seed)
 	if o.quick {
 		c = compare.Quick(seed)
 	}
-	if o.stored {
-		c.Stored = compare.Full(seed).Stored
-	}
-	if o.pairs > 0 {
-		c.Pairs = o.pairs
-	}
-	if o.length > 0 {
-		c.Length = o.length
-	}
-	if !slices.Contains(parts, servers) {
-		c.Ops = nil
-	}
-	if !slices.Contains(parts, memory) {
-		c.Stored = 0
-	}
+	c.Pairs, c.Length = cmp.Or(o.pairs, c.Pairs), cmp.Or(o.length, c.Length)
+	c.Ops, c.Clients = orDefault(o.ops, c.Ops), orDefault(o.clients, c.Clients)
 	return c
 }
 
-func output(o options, result *compare.Result) error {
-	data, err := json.MarshalIndent(result, "", "  ")
-	if err != nil {
-		return err
-	}
-	data = append(data, '\n')
+// output prints the last result, and saves all of them.
+func (o options) output(results []*compare.Result) error {
 	if o.save != "" {
-		if err := os.WriteFile(o.save, data, 0o644); err != nil {
+		data, err := json.MarshalIndent(results, "", "  ")
+		if err == nil {
+			err = os.WriteFile(o.save, append(data, '\n'), 0o644)
+		}
+		if err != nil {
 			return err
 		}
 	}
+	last := results[len(results)-1]
 	if o.format == "json" {
-		_, err := os.Stdout.Write(data)
-		return err
+		return json.NewEncoder(os.Stdout).Encode(last)
 	}
-	return result.Print(os.Stdout)
+	return last.Print(os.Stdout)
 }
