@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-func encodePut(b *testing.B, key []byte) []byte {
+func encodePut(b testing.TB, key []byte) []byte {
 	put, err := proto.Marshal(&pb.PutRequest{Key: key, Value: make([]byte, 128)})
 	must(b, err)
 	cmd, err := proto.Marshal(&kvpb.Command{Body: &kvpb.Command_Put{Put: put}})

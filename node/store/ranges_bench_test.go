@@ -17,7 +17,7 @@ import (
 
 // handCluster is three stepped stores on Pebble, whose frames arrive at once. It measures the cost of ranges without gRPC, goroutine switches and syncs.
 type handCluster struct {
-	b        *testing.B
+	b        testing.TB
 	now      base.Instant
 	stores   [3]*Store
 	hands    [3]*Stepped
@@ -44,7 +44,7 @@ func (t handTransport) Send(to base.NodeID, class transport.Class, frame []byte)
 	return nil
 }
 
-func newHandCluster(b *testing.B, ranges int) *handCluster {
+func newHandCluster(b testing.TB, ranges int) *handCluster {
 	c := &handCluster{b: b, now: 1, leaders: map[base.RangeID]int{}}
 	for i := range c.stores {
 		eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: b.TempDir()})
@@ -56,7 +56,7 @@ func newHandCluster(b *testing.B, ranges int) *handCluster {
 		must(b, commitSync(batch))
 		c.stores[i], err = New(Config{
 			Engine: eng, Node: base.NodeID(i + 1), Incarnation: 1, Loops: 1, Seed: uint64(i), Clock: func() base.Instant { return c.now },
-			OnFatal: func(err error) { b.Error(err) },
+			ClusterVersion: base.VersionLogFormats, OnFatal: func(err error) { b.Error(err) },
 		})
 		must(b, err)
 		c.stores[i].Observe(Observers{Replicas: []ReplicaObserver{onReplicaChanged(func(ch raftgroup.StateChange) {

@@ -152,11 +152,9 @@ func (n *simNode) start() {
 		LogKeepEntries: 6, LogKeepBytes: 1 << 20,
 	}, n.c.now)
 	must(t, err)
-	n.s.transport = simTransport{n}
-	ids, err := localRanges(n.eng)
+	ids, err := n.s.open(simTransport{n})
 	must(t, err)
 	for _, id := range ids {
-		must(t, n.s.load(id))
 		n.s.admin(id, raftgroup.Admin{Range: id, Start: true})
 	}
 	for _, id := range n.c.ranges {
@@ -176,7 +174,7 @@ func (n *simNode) stop() {
 	}
 	n.s.snapshots.stop()
 	n.s.compactor.cancel()
-	n.s.cache.close()
+	n.s.close()
 }
 
 func (n *simNode) crash(all bool) {
