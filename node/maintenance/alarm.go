@@ -1,6 +1,7 @@
 package maintenance
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -19,7 +20,7 @@ import (
 )
 
 // Alarms implements etcd's alarms. They are records in `sys`, one per member and type. Every node learns of changes with the response to its heartbeat,
-// within about a second, and then rejects requests accordingly. Each node monitors the size of its own store, and raises NOSPACE for itself above the quota.
+// within about a second. Before it rejects a request, it confirms that the alarm is still raised. Each node monitors the size of its own store, and raises NOSPACE for itself above the quota.
 // An operator clears an alarm; it is raised again if its cause persists.
 
 // AlarmList holds alarms. membership.Members implements it.
@@ -58,6 +59,8 @@ type AlarmsConfig struct {
 type Alarms struct {
 	cfg       AlarmsConfig
 	overQuota atomic.Bool // this node's store is above its quota
+	// lastRead has the alarms of the last read of `sys`. The response to a heartbeat may be older, and replace List.
+	lastRead alarmList
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -93,10 +96,23 @@ func (a *Alarms) Stop() {
 // Raised returns the latest alarms known to this node. They must not be modified.
 func (a *Alarms) Raised() []*pb.AlarmMember { return a.cfg.List.Alarms() }
 
-// Admit returns an error if an alarm forbids a client's write, as in etcd. grows is set if the write adds data.
-func (a *Alarms) Admit(grows bool) error {
+// Admit returns an error if an alarm forbids a client's write, as in etcd. grows is set if the write adds data. Before it returns one, it reads the
+// alarms again if ctx allows that, so that writes succeed on all nodes as soon as an alarm is cleared.
+func (a *Alarms) Admit(ctx context.Context, grows bool) error {
+	refusal := cmp.Or(a.refusal(a.Raised(), grows), a.refusal(a.lastRead.Alarms(), grows))
+	if refusal == nil || ctx.Err() != nil {
+		return refusal
+	}
+	all, err := a.get(ctx, &pb.AlarmRequest{})
+	if err != nil {
+		return refusal
+	}
+	return a.refusal(all, grows)
+}
+
+func (a *Alarms) refusal(raised []*pb.AlarmMember, grows bool) error {
 	full := a.overQuota.Load()
-	for _, m := range a.Raised() {
+	for _, m := range raised {
 		switch m.Alarm {
 		case pb.AlarmType_CORRUPT:
 			return rpctypes.ErrGRPCCorrupt
@@ -159,6 +175,7 @@ func (a *Alarms) read(ctx context.Context) ([]*pb.AlarmMember, error) {
 	all, err := systable.Alarms(raw)
 	if err == nil {
 		a.cfg.List.SetAlarms(all)
+		a.lastRead.SetAlarms(all)
 	}
 	return all, err
 }

@@ -96,10 +96,10 @@ func expectAlarms(t *testing.T, name string, a *Alarms, req *pb.AlarmRequest, wa
 // expectAdmit checks whether the node admits writes that add data, and others.
 func expectAdmit(t *testing.T, name string, a *Alarms, growing, other error) {
 	t.Helper()
-	if got := a.Admit(true); got != growing {
+	if got := a.Admit(t.Context(), true); got != growing {
 		t.Errorf("%s: write that adds data: got error %v, want %v", name, got, growing)
 	}
-	if got := a.Admit(false); got != other {
+	if got := a.Admit(t.Context(), false); got != other {
 		t.Errorf("%s: write that adds no data: got error %v, want %v", name, got, other)
 	}
 }
@@ -131,6 +131,17 @@ func TestAlarmRequests(t *testing.T) {
 	if _, err := a.Alarm(t.Context(), clearCorrupt); err == nil {
 		t.Error("clear CORRUPT while sys is unavailable: got no error")
 	}
+}
+
+// Heartbeats bring the alarms late, and may bring them after a newer read.
+func TestOutdatedAlarmsDecideNothing(t *testing.T) {
+	s, list := &sys{}, &alarmList{}
+	a := NewAlarms(AlarmsConfig{Node: 1, Cluster: s, List: list})
+	list.SetAlarms([]*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_NOSPACE}})
+	expectAdmit(t, "NOSPACE was cleared on another node", a, nil, nil)
+	expectAlarms(t, "raise NOSPACE", a, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 2, Alarm: pb.AlarmType_NOSPACE}, "NOSPACE of n2")
+	list.SetAlarms(nil)
+	expectAdmit(t, "a heartbeat was answered before NOSPACE was raised", a, rpctypes.ErrGRPCNoSpace, nil)
 }
 
 // A failure to raise the alarm is logged once, and again if it returns after a success.

@@ -267,7 +267,7 @@ func (n *fakeNode) Alarm(context.Context, *pb.AlarmRequest) ([]*pb.AlarmMember, 
 	return n.alarms, n.err
 }
 func (n *fakeNode) Raised() []*pb.AlarmMember { return n.alarms }
-func (n *fakeNode) Admit(grows bool) error {
+func (n *fakeNode) Admit(_ context.Context, grows bool) error {
 	if grows && len(n.alarms) > 0 {
 		return rpctypes.ErrGRPCNoSpace
 	}

@@ -52,7 +52,7 @@ func hideSecrets(ks base.KeyspaceID, key []byte, rangeEnd *[]byte) error {
 
 // keyspaceToWrite is keyspace for a write, which an alarm may forbid. grows tells whether the write adds data.
 func (c *services) keyspaceToWrite(ctx context.Context, grows bool) (base.KeyspaceID, error) {
-	if err := c.node().Maintenance.Admit(grows); err != nil {
+	if err := c.node().Maintenance.Admit(ctx, grows); err != nil {
 		return 0, err
 	}
 	return c.keyspace(ctx), nil

@@ -97,7 +97,7 @@ func (s *kvService) txn(ctx context.Context, ks base.KeyspaceID, req *pb.TxnRequ
 	if eval.IsReadOnly(req) {
 		return s.cfg.node().Router.ReadTxn(ctx, ks, req)
 	}
-	if err := s.cfg.node().Maintenance.Admit(eval.Puts(req)); err != nil {
+	if err := s.cfg.node().Maintenance.Admit(ctx, eval.Puts(req)); err != nil {
 		return nil, err
 	}
 	body, err := proto.Marshal(req)

@@ -36,7 +36,7 @@ func (s *leaseService) LeaseGrant(ctx context.Context, req *pb.LeaseGrantRequest
 		return nil, err
 	}
 	leases, ks := s.leases(ctx)
-	if err := s.cfg.node().Maintenance.Admit(true); err != nil {
+	if err := s.cfg.node().Maintenance.Admit(ctx, true); err != nil {
 		return nil, err // as in etcd, because the lease is stored
 	}
 	resp, err := grantLease(ctx, leases, ks, req.ID, ttl)
@@ -63,7 +63,7 @@ func grantLease(ctx context.Context, leases Leases, ks base.KeyspaceID, id, ttl 
 // LeaseRevoke revokes a lease and deletes its keys.
 func (s *leaseService) LeaseRevoke(ctx context.Context, req *pb.LeaseRevokeRequest) (*pb.LeaseRevokeResponse, error) {
 	leases, ks := s.leases(ctx)
-	if err := s.cfg.node().Maintenance.Admit(false); err != nil {
+	if err := s.cfg.node().Maintenance.Admit(ctx, false); err != nil {
 		return nil, err
 	}
 	revision, err := leases.Revoke(ctx, ks, req.ID)

@@ -104,7 +104,7 @@ type Users interface {
 
 // Maintenance limits the size of the store and reads whole keyspaces. maintenance.Maintenance implements it.
 type Maintenance interface {
-	Admit(grows bool) error
+	Admit(ctx context.Context, grows bool) error
 	Alarm(ctx context.Context, req *pb.AlarmRequest) ([]*pb.AlarmMember, error)
 	Raised() []*pb.AlarmMember
 	Quota() int64
