@@ -69,7 +69,7 @@ type Scaling struct {
 	Sides  [2]Spread `json:"sides"`
 }
 
-// Run runs the suite. If it fails after it has begun to measure, it returns the results so far with the error.
+// Run runs the suite. If it fails after it has started to measure, it returns the results so far with the error.
 func (s *Suite) Run(ctx context.Context) (_ *Result, err error) {
 	s.deadline = time.Now().Add(s.Budget)
 	if err := os.MkdirAll(s.Dir, 0o755); err != nil {
