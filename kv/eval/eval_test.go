@@ -315,7 +315,7 @@ func TestRangesShareAPass(t *testing.T) {
 		t.Run(kind.name, func(t *testing.T) {
 			e := kind.open(t)
 			envs := []*eval.Env{newEnv(4), newEnv(5), newEnv(6)}
-			heads := []*eval.LatestVersions{eval.NewLatestVersions(versioncache.New(0, 0)), eval.NewLatestVersions(versioncache.New(0, 0)), nil}
+			heads := []*eval.LatestVersions{eval.NewLatestVersions(versioncache.New(0, 0).NewScope()), eval.NewLatestVersions(versioncache.New(0, 0).NewScope()), nil}
 			for round := range 3 {
 				b := e.NewIndexedBatch()
 				p := eval.NewApplier(b)

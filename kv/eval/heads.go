@@ -5,7 +5,6 @@ import "github.com/cairndb/cairn/kv/versioncache"
 // LatestVersions caches the latest versions of a range's keys, and the scopes of its leases. It reflects the engine's state including the batches of its
 // Appliers. It therefore lives as long as the state machine of the range, and must be discarded if a batch is not committed.
 type LatestVersions struct {
-	cache  *versioncache.Cache
 	keys   versioncache.Scope
 	leases map[int64]leaseScope
 }
@@ -13,10 +12,11 @@ type LatestVersions struct {
 // head is the latest version of a key.
 type head = versioncache.Latest
 
-// NewLatestVersions returns an empty cache that keeps its keys in c.
-func NewLatestVersions(c *versioncache.Cache) *LatestVersions {
-	return &LatestVersions{cache: c, keys: c.NewScope()}
-}
+// NewLatestVersions returns a cache without leases that keeps its keys in a scope.
+func NewLatestVersions(keys versioncache.Scope) *LatestVersions { return &LatestVersions{keys: keys} }
+
+// Keys returns the current scope of the keys.
+func (h *LatestVersions) Keys() versioncache.Scope { return h.keys }
 
 func (h *LatestVersions) get(prefix []byte) (head, bool) {
 	if h == nil {
@@ -34,7 +34,7 @@ func (h *LatestVersions) put(prefix []byte, x head) {
 // forgetKeys removes all keys, but not the leases.
 func (h *LatestVersions) forgetKeys() {
 	if h != nil {
-		h.keys = h.cache.NewScope()
+		h.keys = h.keys.Renewed()
 	}
 }
 

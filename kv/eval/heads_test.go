@@ -19,7 +19,7 @@ import (
 func TestVersionCacheChangesNoResult(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		with, without := engine.NewMem(), engine.NewMem()
-		heads := NewLatestVersions(versioncache.New(0, 0))
+		heads := NewLatestVersions(versioncache.New(0, 0).NewScope())
 		env := [2]Env{}
 		for i := range env {
 			env[i] = Env{Keyspace: base.KeyspaceDefault, Counters: FirstCounters(), WantResponse: true}

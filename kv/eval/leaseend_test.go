@@ -93,7 +93,7 @@ func (m *many) fill() {
 func (m *many) end() {
 	var events []eval.Event
 	m.env.Events, m.env.WantPrev = &events, rapid.Bool().Draw(m.T, "prev")
-	heads := eval.NewLatestVersions(versioncache.New(0, 0))
+	heads := eval.NewLatestVersions(versioncache.New(0, 0).NewScope())
 	b := m.begin()
 	m.p.Remember(heads)
 	m.put("k00000", 3)

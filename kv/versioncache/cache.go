@@ -61,7 +61,7 @@ func New(bytes int, salt uint64) *Cache {
 	return &Cache{salt: salt, maxBuckets: max(1, bytes/shards/bucketBytes)}
 }
 
-// Scope is a part of a cache with keys of its own. To forget them, use a new scope; the old entries are evicted in time.
+// Scope is a part of a cache with keys of its own. The entries of a scope that is no longer used are evicted in time.
 type Scope struct {
 	c  *Cache
 	id uint64
@@ -69,6 +69,9 @@ type Scope struct {
 
 // NewScope returns an empty scope.
 func (c *Cache) NewScope() Scope { return Scope{c, c.scopes.Add(1)} }
+
+// Renewed returns an empty scope of the same cache.
+func (s Scope) Renewed() Scope { return s.c.NewScope() }
 
 // lock returns the locked shard of a key, and the two parts of the key's hash.
 func (s Scope) lock(key []byte) (sh *shard, tag uint64, check uint32) {

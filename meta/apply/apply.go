@@ -37,9 +37,7 @@ type Replica struct {
 	applied  position
 	grants   int64 // sequence number of the last lease grant
 	bulk     *eval.BulkDeletes
-	heads    *eval.LatestVersions // nil until the first command
-
-	cache *versioncache.Cache // for heads
+	heads    *eval.LatestVersions // nil until UseCache or Apply
 
 	wantEvents, wantPrev bool
 }
@@ -101,8 +99,12 @@ func (r *Replica) AppliedTerm() uint64 { return r.applied.term }
 // WantEvents sets whether Apply returns events for the range's keys, and whether these include the previous versions.
 func (r *Replica) WantEvents(events, prev bool) { r.wantEvents, r.wantPrev = events, prev }
 
-// UseCache makes the replica keep the latest versions of its keys in a shared cache, instead of a small one of its own.
-func (r *Replica) UseCache(c *versioncache.Cache) { r.cache = c }
+// UseCache makes the replica keep the latest versions of its keys in a scope of a shared cache, instead of a small cache of its own. The scope must be
+// empty, or the Cache of a Replica with the same state.
+func (r *Replica) UseCache(keys versioncache.Scope) { r.heads = eval.NewLatestVersions(keys) }
+
+// Cache returns the scope that the replica uses. It requires an earlier call of UseCache or Apply.
+func (r *Replica) Cache() versioncache.Scope { return r.heads.Keys() }
 
 // Apply applies entries, which must directly follow the previous ones, and writes their effects to the indexed batch of a pass. Ranges can share a
 // pass and its engine iterator, which accounts for most of the cost of a single command. Only proposals of self get responses. After an
@@ -111,11 +113,8 @@ func (r *Replica) Apply(data *eval.Applier, entries []*raftpb.Entry, self base.N
 	*out = Result{Applied: raftgroup.Applied{Range: r.id}, Outcomes: out.Outcomes[:0]}
 	before := *r
 	mine := desc.ReplicaOn(r.desc, self)
-	if r.cache == nil {
-		r.cache = versioncache.New(0, 0)
-	}
 	if r.heads == nil {
-		r.heads = eval.NewLatestVersions(r.cache)
+		r.UseCache(versioncache.New(0, 0).NewScope())
 	}
 	p := pass{Replica: r, batch: data.Batch(), data: data, self: self, out: out}
 	data.Remember(r.heads)
@@ -153,7 +152,7 @@ type pass struct {
 
 // resetCaches drops cached keys and leases, after the range's keys have changed.
 func (p *pass) resetCaches() {
-	p.heads = nil
+	p.UseCache(p.Cache().Renewed())
 	p.data.Remember(nil)
 	p.out.LeasesMoved = true
 }

@@ -124,7 +124,6 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 			continue
 		}
 		a.enableEvents(queue[i].Range, r.sm)
-		r.sm.UseCache(a.s.versions)
 		if err := r.sm.Apply(data, queue[i].Entries, a.s.node, &a.results[i]); err != nil {
 			return err
 		}

@@ -11,15 +11,17 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
+	"github.com/cairndb/cairn/kv/versioncache"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// replica holds the state machine of a local replica and the state that readers see. All pointers of a hibernated replica are nil; its
+// replica holds the state machine of a local replica and the state that readers see. A hibernated replica has neither; its
 // state is read from the engine on demand.
 type replica struct {
-	sm   *apply.Replica             // owned by the applier
-	view atomic.Pointer[apply.View] // state at some applied index, all of it visible in the engine
+	sm       *apply.Replica             // owned by the applier
+	versions versioncache.Scope         // of sm, kept while it is hibernated
+	view     atomic.Pointer[apply.View] // state at some applied index, all of it visible in the engine
 	// lease is set if the replica leads and may serve reads alone, for as long as the lease lasts.
 	lease atomic.Pointer[raftgroup.LeaseView]
 	// committed is the commit index that a leader with a lease knows: no follower can have applied more.
@@ -60,6 +62,7 @@ func (s *Store) load(id base.RangeID) error {
 	if err != nil || sm == nil {
 		return err
 	}
+	sm.UseCache(s.versions.NewScope())
 	r := &replica{sm: sm}
 	r.publish()
 	s.mu.Lock()
@@ -134,7 +137,9 @@ func (s *Store) hibernate(id base.RangeID) {
 		return
 	}
 	v := r.view.Swap(nil)
-	r.sm = nil
+	if r.sm != nil {
+		r.sm, r.versions = nil, r.sm.Cache()
+	}
 	r.load.Store(nil)
 	s.hibernated.Add(1)
 	s.mu.Lock()
@@ -168,6 +173,7 @@ func (s *Store) reload(id base.RangeID, r *replica) error {
 	if sm == nil {
 		return &base.Corruption{Where: id.String(), Cause: errNoReplica}
 	}
+	sm.UseCache(r.versions)
 	r.sm = sm
 	r.publish()
 	return nil
