@@ -93,9 +93,9 @@ const (
 )
 
 // Data blocks are small, because most reads are of a single key and decompress a whole block. Index blocks are large, so that the index of a
-// table has a single level up to about 250 MB.
+// table has a single level up to about 125 MB.
 const (
-	blockBytes      = 8 << 10
+	blockBytes      = 4 << 10
 	indexBlockBytes = 256 << 10
 )
 
