@@ -169,7 +169,7 @@ func (n *Node) open() (err error) {
 	}
 	n.server, err = server.NewServer(server.Config{
 		Bootstrap: bootstrap{n.joiner, n}, Logger: n.cfg.Logger, MaxRequestBytes: n.cfg.MaxRequestBytes, MaxTxnOps: n.cfg.MaxTxnOps, Bound: n.keyspaceByPort,
-		Acceptor: n.creds, Guard: n.guard, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(),
+		Acceptor: n.creds, Guard: n.guard, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(), GRPCGo: n.cfg.GRPCGo,
 	})
 	if err != nil {
 		return err

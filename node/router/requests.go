@@ -43,6 +43,14 @@ type call struct {
 	rng  base.RangeID
 	sent bool // guarded by requestStream.mu
 	done chan answer
+	wake func() // called when done has the answer; may be nil
+}
+
+func (c *call) answer(a answer) {
+	c.done <- a
+	if c.wake != nil {
+		c.wake()
+	}
 }
 
 type answer struct {
@@ -80,25 +88,36 @@ func patience(kind rangepb.RequestKind) time.Duration {
 // call sends a request, waits for the response and decodes it into out. If the request certainly had no effect, or may be repeated, and the node does not
 // answer, it fails with a *base.NotLeader, so that it can be tried elsewhere.
 func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) error {
-	if s.to == s.r.cfg.Node {
-		return &base.NotLeader{Range: id} // the descriptor lists no other node, and this one has no replica
-	}
-	if len(body) > base.MaxFrameBytes {
-		return status.Errorf(codes.InvalidArgument, "a request of %d bytes; nodes send each other at most %d", len(body), base.MaxFrameBytes)
-	}
-	if !s.r.answers(s.to) {
-		s.r.ping(s.to)
-		return &base.NotLeader{Range: id}
-	}
 	timeout := base.RequestTimeout
 	if t, ok := ctx.Deadline(); ok {
 		timeout = max(0, time.Until(t))
 	}
-	c := &call{rng: id, kind: kind, done: make(chan answer, 1)}
-	if err := s.send(c, &rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body, TimeoutMicros: uint64(timeout.Microseconds())}); err != nil {
+	c, err := s.start(id, kind, body, timeout, nil)
+	if err != nil {
 		return err
 	}
-	a := s.await(ctx, c)
+	return s.finish(ctx, c, out)
+}
+
+// start is the first half of call. After an error, nothing was sent.
+func (s *requestStream) start(id base.RangeID, kind rangepb.RequestKind, body []byte, timeout time.Duration, wake func()) (*call, error) {
+	if s.to == s.r.cfg.Node {
+		return nil, &base.NotLeader{Range: id} // the descriptor lists no other node, and this one has no replica
+	}
+	if len(body) > base.MaxFrameBytes {
+		return nil, status.Errorf(codes.InvalidArgument, "a request of %d bytes; nodes send each other at most %d", len(body), base.MaxFrameBytes)
+	}
+	if !s.r.answers(s.to) {
+		s.r.ping(s.to)
+		return nil, &base.NotLeader{Range: id}
+	}
+	c := &call{rng: id, kind: kind, done: make(chan answer, 1), wake: wake}
+	return c, s.send(c, &rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body, TimeoutMicros: uint64(timeout.Microseconds())})
+}
+
+// finish is the second half of call. It does not block if c has its answer.
+func (s *requestStream) finish(ctx context.Context, c *call, out proto.Message) error {
+	a, id := s.await(ctx, c), c.rng
 	if a.resp.GetTerm() > 0 && !s.r.store.Has(id) {
 		s.r.routes.term(id, a.resp.Term)
 	}
@@ -110,8 +129,7 @@ func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.
 			a.err = &base.Ambiguous{Cause: fmt.Errorf("answer of %s: %w", s.to, err)}
 		}
 	}
-	var ambiguous *base.Ambiguous
-	if repeatable(kind) && errors.As(a.err, &ambiguous) && ctx.Err() == nil {
+	if _, ambiguous := errors.AsType[*base.Ambiguous](a.err); ambiguous && repeatable(c.kind) && ctx.Err() == nil {
 		return &base.NotLeader{Range: id}
 	}
 	return a.err
@@ -125,6 +143,9 @@ func (s *requestStream) post(id base.RangeID, kind rangepb.RequestKind, body []b
 
 // await waits for the response, and pings the node meanwhile.
 func (s *requestStream) await(ctx context.Context, c *call) answer {
+	if len(c.done) > 0 {
+		return <-c.done
+	}
 	tick := time.NewTicker(pingInterval)
 	defer tick.Stop()
 	for {
@@ -306,7 +327,7 @@ func (s *requestStream) receive(stream transport.Stream) ending {
 		s.r.answered(s.to)
 		for _, resp := range f.Responses {
 			if c := s.answered(resp.Id); c != nil {
-				c.done <- answer{resp: resp}
+				c.answer(answer{resp: resp})
 			}
 		}
 		if f.Closing {
@@ -335,9 +356,9 @@ func (s *requestStream) end(how ending) {
 	s.mu.Unlock()
 	for _, c := range calls {
 		if !c.sent || how.stopped && c.id > how.last {
-			c.done <- answer{err: &base.NotLeader{Range: c.rng}}
+			c.answer(answer{err: &base.NotLeader{Range: c.rng}})
 		} else {
-			c.done <- answer{err: &base.Ambiguous{Cause: fmt.Errorf("%s: %w", s.to, how.cause)}}
+			c.answer(answer{err: &base.Ambiguous{Cause: fmt.Errorf("%s: %w", s.to, how.cause)}})
 		}
 	}
 }

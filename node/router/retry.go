@@ -44,14 +44,22 @@ func (r *Router) next(ctx context.Context, q *request) (target, error) {
 		if q.err = err; err != nil {
 			continue
 		}
-		id := base.RangeID(d.RangeId)
-		local := r.localReplica(id)
-		node := q.Node(d, local)
-		if node != local.Node || local.Has {
-			return target{d, id, node}, nil
+		to, err := r.choose(q, d)
+		if q.err = err; err == nil {
+			return to, nil
 		}
-		q.err = r.Absent(id)
 	}
+}
+
+// choose returns the node of a range to which a request goes.
+func (r *Router) choose(q *request, d *metapb.RangeDescriptor) (target, error) {
+	id := base.RangeID(d.RangeId)
+	local := r.localReplica(id)
+	node := q.Node(d, local)
+	if node == local.Node && !local.Has {
+		return target{}, r.Absent(id)
+	}
+	return target{d, id, node}, nil
 }
 
 // afterFailure pauses as meta/route decides, until a leader or a descriptor changes here. It returns the error that ends the request. It gives up early,

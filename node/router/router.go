@@ -154,6 +154,15 @@ func (r *Router) SinceCreation() int64 { return r.cfg.UnixMicros() - r.cfg.Creat
 
 // Write brings a command to the leader of the range that holds key, and returns its response when it is applied there.
 func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (proto.Message, error) {
+	data, err := r.encode(cmd)
+	if err != nil {
+		return nil, err
+	}
+	return r.write(ctx, newRequest(ks, key), cmd, data)
+}
+
+// encode completes a command, and returns it as it enters the log.
+func (r *Router) encode(cmd *kvpb.Command) ([]byte, error) {
 	if cmd.Body == nil {
 		return nil, refusedCommand(errors.New("it is empty")) // in the log, it would stop every replica
 	}
@@ -161,11 +170,12 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 		cmd.NowMicros = r.SinceCreation()
 	}
 	cmd.DeleteBytes = apply.DeleteBytes
-	data, err := proto.Marshal(cmd)
-	if err != nil {
-		return nil, err
-	}
-	for q := newRequest(ks, key); ; {
+	return proto.Marshal(cmd)
+}
+
+// write tries an encoded command until it succeeds or cannot be repeated.
+func (r *Router) write(ctx context.Context, q *request, cmd *kvpb.Command, data []byte) (proto.Message, error) {
+	for {
 		to, err := r.next(ctx, q) // finds the range, or waits for a leader after a failure
 		if err != nil {
 			return nil, err

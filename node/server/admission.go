@@ -158,33 +158,42 @@ func (s *Server) answer(ctx context.Context, req any, info *grpc.UnaryServerInfo
 	return resp, err
 }
 
-// handle runs the handler of an admitted call, and limits its time. A client request takes at most Config.RequestTimeout, whatever its deadline: a
-// client that would wait longer is better served by another node. One that may visit many ranges takes until the client's deadline, if there is one.
+// handle runs the handler of an admitted call.
 func (s *Server) handle(ctx context.Context, pass *auth.Pass, handler grpc.UnaryHandler) (any, error) {
-	method, req := pass.Method.Name, pass.Request
-	if clientRequest(method) {
-		if err := s.checkLeader(ctx, req); err != nil {
+	if clientRequest(pass.Method.Name) {
+		if err := s.checkLeader(ctx, pass.Request); err != nil {
 			return nil, err
 		}
 	}
+	return s.limit(ctx, pass, time.Now(), handler)
+}
+
+// limit runs a handler, and limits the time since its call began. A client request takes at most Config.RequestTimeout, whatever its deadline: a
+// client that would wait longer is better served by another node. One that may visit many ranges takes until the client's deadline, if there is one.
+func (s *Server) limit(ctx context.Context, pass *auth.Pass, began time.Time, handler grpc.UnaryHandler) (any, error) {
+	method, req := pass.Method.Name, pass.Request
 	if waitsForClients(method) {
 		var release func()
 		ctx, release = s.guard(pass.Last(ctx), req)
 		defer release()
 	} else if _, limited := ctx.Deadline(); clientRequest(method) && !unbounded(method) && !(limited && manyRanges(method)) {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeoutCause(ctx, s.cfg.RequestTimeout, errServerTimeout)
+		ctx, cancel = context.WithDeadlineCause(ctx, began.Add(s.cfg.RequestTimeout), errServerTimeout)
 		defer cancel()
 	}
 	resp, err := handler(ctx, req)
-	s.cfg.setRouteTrailer(ctx, req)
-	if err == nil {
-		err = pass.Release(ctx, resp)
-	}
-	if err != nil {
+	if err := s.release(ctx, pass, resp, err); err != nil {
 		return nil, timedOut(ctx, err)
 	}
 	return resp, nil
+}
+
+// release adds the route to the outcome of a handler, and checks that the caller may see the response.
+func (s *Server) release(ctx context.Context, pass *auth.Pass, resp any, err error) error {
+	if s.cfg.setRouteTrailer(ctx, pass.Request); err != nil {
+		return err
+	}
+	return pass.Release(ctx, resp)
 }
 
 // timedOut returns errServerTimeout if that caused err. Ambiguous errors stay ambiguous.

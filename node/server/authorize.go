@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
-	"google.golang.org/grpc/tap"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -39,21 +38,21 @@ func (s *Server) declareMethods() (map[string]*auth.Method, error) {
 }
 
 // receive runs before gRPC reads the request of a call. The calls of the HTTP handler were counted as HTTP requests.
-func (s *Server) receive(ctx context.Context, info *tap.Info) (context.Context, error) {
+func (s *Server) receive(ctx context.Context, fullMethod string) error {
 	who := callerOf(ctx)
 	if who.Kind == caller.Node || isGateway(ctx) {
-		return ctx, nil
+		return nil
 	}
 	methods, _ := s.methods() // Serve has checked the error
-	method := methods[info.FullMethodName]
+	method := methods[fullMethod]
 	if method == nil {
-		return ctx, nil // gRPC refuses it without reading
+		return nil // gRPC refuses it without reading
 	}
 	done, err := s.cfg.Guard.Receive(&auth.Call{Method: method, Caller: who, Token: tokenOf(ctx)})
 	if done != nil {
 		context.AfterFunc(ctx, done)
 	}
-	return ctx, failed(ctx, method.Name, err)
+	return failed(ctx, method.Name, err)
 }
 
 // screen describes a call, and refuses it if its kind of caller can never be permitted.
@@ -88,10 +87,14 @@ func (s *Server) authorize(ctx context.Context, method string, req any) (context
 	if err != nil {
 		return nil, nil, err
 	}
-	return context.WithValue(caller.NewContext(ctx, c.Caller), passKey{}, pass), pass, nil
+	return withPass(ctx, pass), pass, nil
 }
 
 type passKey struct{}
+
+func withPass(ctx context.Context, pass *auth.Pass) context.Context {
+	return context.WithValue(caller.NewContext(ctx, pass.Caller), passKey{}, pass)
+}
 
 // passOf returns the pass of a call, or nil before it is admitted.
 func passOf(ctx context.Context) *auth.Pass {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -13,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/router"
 )
 
 // BenchmarkPut measures gRPC and this package: small puts of many clients over a few connections, to a node that responds at once.
@@ -69,6 +71,10 @@ type instantRouter struct{ *fakeNode }
 
 func (instantRouter) Write(context.Context, base.KeyspaceID, []byte, *kvpb.Command) (proto.Message, error) {
 	return &pb.PutResponse{Header: &pb.ResponseHeader{Revision: fakeRevision}}, nil
+}
+
+func (r instantRouter) StartWrite(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, _ time.Duration, wake func()) router.Attempt {
+	return r.attempt(wake, func(ctx context.Context) (proto.Message, error) { return r.Write(ctx, ks, key, cmd) })
 }
 
 // BenchmarkCounts measures what counting adds to a call.

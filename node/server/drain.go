@@ -68,7 +68,10 @@ func (c *calls) close() {
 func (s *Server) GracefulStop() {
 	done := make(chan struct{})
 	go func() {
-		s.Server.GracefulStop()
+		var both sync.WaitGroup
+		both.Go(s.front.GracefulStop)
+		both.Go(s.Server.GracefulStop)
+		both.Wait()
 		close(done)
 	}()
 	var web sync.WaitGroup
@@ -81,7 +84,7 @@ func (s *Server) GracefulStop() {
 	select {
 	case <-done:
 	case <-grace.C:
-		s.Server.Stop()
+		s.stopGRPC()
 		<-done
 	}
 	s.streams.Wait()
@@ -94,9 +97,17 @@ func (s *Server) Stop() {
 	s.calls.closed.Store(true)
 	s.endStreams()
 	s.stopHTTP(false)
-	s.Server.Stop()
+	s.stopGRPC()
 	s.streams.Wait()
 	s.endHTTP()
+}
+
+// stopGRPC stops both servers at the same time, because each waits for its handlers.
+func (s *Server) stopGRPC() {
+	var both sync.WaitGroup
+	both.Go(s.front.Stop)
+	both.Go(s.Server.Stop)
+	both.Wait()
 }
 
 func (s *Server) endStreams() { s.once.Do(func() { close(s.ending) }) }

@@ -77,8 +77,12 @@ func (s *Server) Serve(l net.Listener) error {
 		return errors.Join(err, l.Close())
 	}
 	s.counts.registerMethods(s.Server)
+	serve := s.front.Serve
+	if s.cfg.GRPCGo {
+		serve = s.Server.Serve
+	}
 	if s.web.http == nil {
-		return s.Server.Serve(l)
+		return serve(l)
 	}
 	s.web.once.Do(func() {
 		if !s.web.calls.begin() {
@@ -96,7 +100,7 @@ func (s *Server) Serve(l net.Listener) error {
 		_ = sp.grpc.Close() // if one server ends, so does the other
 		ended <- err
 	}()
-	err := s.Server.Serve(sp.grpc)
+	err := serve(sp.grpc)
 	_ = sp.grpc.Close()
 	errHTTP := <-ended
 	sp.wait()

@@ -39,23 +39,32 @@ func (s *kvService) Range(ctx context.Context, req *pb.RangeRequest) (*pb.RangeR
 
 // Put writes a key.
 func (s *kvService) Put(ctx context.Context, req *pb.PutRequest) (*pb.PutResponse, error) {
-	if err := eval.CheckPut(req, s.cfg.evalLimits()); err != nil {
+	cmd, err := s.cfg.putCommand(req)
+	if err != nil {
 		return nil, err
 	}
-	ks, err := s.cfg.keyspaceToWrite(ctx, true)
+	ks := s.cfg.keyspace(ctx)
+	resp, err := write[*pb.PutResponse](ctx, s.cfg, ks, req.Key, cmd)
 	if err != nil {
+		return nil, err
+	}
+	resp.Header = s.cfg.fillHeader(ks, resp.Header)
+	return resp, nil
+}
+
+// putCommand checks a put, and returns its command.
+func (c *services) putCommand(req *pb.PutRequest) (*kvpb.Command, error) {
+	if err := eval.CheckPut(req, c.evalLimits()); err != nil {
+		return nil, err
+	}
+	if err := c.node().Maintenance.Admit(true); err != nil {
 		return nil, err
 	}
 	body, err := proto.Marshal(req)
 	if err != nil {
 		return nil, err
 	}
-	resp, err := write[*pb.PutResponse](ctx, s.cfg, ks, req.Key, &kvpb.Command{Body: &kvpb.Command_Put{Put: body}})
-	if err != nil {
-		return nil, err
-	}
-	resp.Header = s.cfg.fillHeader(ks, resp.Header)
-	return resp, nil
+	return &kvpb.Command{Body: &kvpb.Command_Put{Put: body}}, nil
 }
 
 // DeleteRange deletes a key or a span.
@@ -81,11 +90,17 @@ func (s *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest)
 
 // Txn evaluates the comparisons and executes one of the two branches. If neither branch writes, it is a read.
 func (s *kvService) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse, error) {
-	if err := eval.CheckTxn(req, s.cfg.evalLimits()); err != nil {
+	cmd, err := s.cfg.txnCommand(req)
+	if err != nil {
 		return nil, err
 	}
 	ks := s.cfg.keyspace(ctx)
-	resp, err := s.txn(ctx, ks, req)
+	var resp *pb.TxnResponse
+	if cmd == nil {
+		resp, err = s.cfg.node().Router.ReadTxn(ctx, ks, req)
+	} else {
+		resp, err = write[*pb.TxnResponse](ctx, s.cfg, ks, eval.FirstKey(req), cmd)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -93,18 +108,19 @@ func (s *kvService) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnRespons
 	return resp, nil
 }
 
-func (s *kvService) txn(ctx context.Context, ks base.KeyspaceID, req *pb.TxnRequest) (*pb.TxnResponse, error) {
-	if eval.IsReadOnly(req) {
-		return s.cfg.node().Router.ReadTxn(ctx, ks, req)
+// txnCommand checks a transaction, and returns its command, or nil if it only reads.
+func (c *services) txnCommand(req *pb.TxnRequest) (*kvpb.Command, error) {
+	if err := eval.CheckTxn(req, c.evalLimits()); err != nil || eval.IsReadOnly(req) {
+		return nil, err
 	}
-	if err := s.cfg.node().Maintenance.Admit(eval.Puts(req)); err != nil {
+	if err := c.node().Maintenance.Admit(eval.Puts(req)); err != nil {
 		return nil, err
 	}
 	body, err := proto.Marshal(req)
 	if err != nil {
 		return nil, err
 	}
-	return write[*pb.TxnResponse](ctx, s.cfg, ks, eval.FirstKey(req), &kvpb.Command{Body: &kvpb.Command_Txn{Txn: body}})
+	return &kvpb.Command{Body: &kvpb.Command_Txn{Txn: body}}, nil
 }
 
 // Compact deletes versions older than a revision.

@@ -35,7 +35,7 @@ func (s *Server) Reserve(descs ...*grpc.ServiceDesc) {
 				StreamName: st.StreamName, Handler: late.stream(st.StreamName), ServerStreams: st.ServerStreams, ClientStreams: st.ClientStreams,
 			})
 		}
-		s.Server.RegisterService(&reserved, nil)
+		s.RegisterService(&reserved, nil)
 	}
 }
 

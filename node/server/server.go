@@ -18,6 +18,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
+	"google.golang.org/grpc/tap"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -29,6 +30,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/front"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/ops"
 	"github.com/cairndb/cairn/transport"
@@ -44,6 +46,8 @@ type Config struct {
 	Guard *auth.Guard
 	// Bound maps listener ports to the keyspace of clients that name none.
 	Bound map[int]string
+	// GRPCGo serves clients with grpc-go instead of package front, at more CPU per call.
+	GRPCGo bool
 
 	MaxRequestBytes int           // of a write
 	MaxTxnOps       int           // of a transaction
@@ -81,15 +85,16 @@ func (c *Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Server is a grpc.Server with all services of a node, and optionally HTTP on the same listeners (http.go). Other services, such as the transport, can be
+// Server is a gRPC server with all services of a node, and optionally HTTP on the same listeners (http.go). Other services, such as the transport, can be
 // registered before Serve.
 type Server struct {
-	*grpc.Server
-	cfg    *services
-	health *health.Server
-	late   map[string]*lateService // by name
-	calls  *calls
-	counts counts
+	*grpc.Server               // serves the HTTP handler, and all connections if Config.GRPCGo is set
+	front        *front.Server // serves them otherwise
+	cfg          *services
+	health       *health.Server
+	late         map[string]*lateService // by name
+	calls        *calls
+	counts       counts
 	// methods returns the permissions by full method name. It is first called by Serve, when all services are registered.
 	methods func() (map[string]*auth.Method, error)
 
@@ -118,7 +123,16 @@ func NewServer(cfg Config) (*Server, error) {
 	s.plans.New = func() any { return newPlan(&s.last) }
 	// A frame between nodes may be larger than a client's request. The handler limits the latter, so that the client gets etcd's error.
 	maxRecv := max(cfg.MaxRequestBytes, base.MaxFrameBytes) + transport.RequestOverheadBytes
-	// gRPC's stream workers (2, 16, 64 of them) made no difference in BenchmarkPut with 256 clients, so they are off.
+	codec := newCodec(&s.traffic)
+	var err error
+	s.front, err = front.NewServer(front.Config{
+		Credentials: s.door, Codec: codec, Screen: s.receive, Unary: s.unary, Stream: s.stream,
+		MaxMessageBytes: maxRecv, MaxHeaderBytes: httpHeaderBytes, MaxStreams: serverStreams, WindowBytes: base.ServerWindowBytes,
+		PingInterval: clientKeepAliveMin, KeepAlive: clientKeepAliveEvery, KeepAliveTimeout: clientKeepAliveWait, ConnectionAge: cfg.ConnectionAge,
+	})
+	if err != nil {
+		return nil, fmt.Errorf("server: %w", err)
+	}
 	s.Server = grpc.NewServer(
 		grpc.Creds(s.door),
 		grpc.MaxHeaderListSize(httpHeaderBytes),
@@ -131,8 +145,10 @@ func NewServer(cfg Config) (*Server, error) {
 		grpc.InitialConnWindowSize(base.ServerWindowBytes),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: clientKeepAliveMin}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: clientKeepAliveEvery, Timeout: clientKeepAliveWait, MaxConnectionAge: cfg.ConnectionAge}),
-		grpc.ForceServerCodecV2(newCodec(&s.traffic)),
-		grpc.InTapHandle(s.receive),
+		grpc.ForceServerCodecV2(codec),
+		grpc.InTapHandle(func(ctx context.Context, info *tap.Info) (context.Context, error) {
+			return ctx, s.receive(ctx, info.FullMethodName)
+		}),
 		grpc.UnaryInterceptor(s.unary),
 		grpc.StreamInterceptor(s.stream),
 	)
@@ -141,21 +157,31 @@ func NewServer(cfg Config) (*Server, error) {
 	return s, nil
 }
 
+// RegisterService implements grpc.ServiceRegistrar.
+func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
+	s.Server.RegisterService(desc, impl)
+	s.front.RegisterService(desc, impl)
+}
+
 func (s *Server) register() {
-	pb.RegisterKVServer(s.Server, &kvService{cfg: s.cfg})
-	pb.RegisterClusterServer(s.Server, &memberService{cfg: s.cfg})
-	pb.RegisterMaintenanceServer(s.Server, &maintenanceService{cfg: s.cfg, streams: &s.streams})
-	pb.RegisterWatchServer(s.Server, &watchService{s: s})
-	pb.RegisterLeaseServer(s.Server, &leaseService{cfg: s.cfg})
-	pb.RegisterAuthServer(s.Server, &authService{cfg: s.cfg})
+	kv := &kvService{cfg: s.cfg}
+	pb.RegisterKVServer(s, kv)
+	registerDirect(s, pb.KV_Range_FullMethodName, func() *pb.RangeRequest { return &pb.RangeRequest{} }, kv.Range)
+	registerDirect(s, pb.KV_Put_FullMethodName, func() *pb.PutRequest { return &pb.PutRequest{} }, kv.Put)
+	registerDirect(s, pb.KV_Txn_FullMethodName, func() *pb.TxnRequest { return &pb.TxnRequest{} }, kv.Txn)
+	pb.RegisterClusterServer(s, &memberService{cfg: s.cfg})
+	pb.RegisterMaintenanceServer(s, &maintenanceService{cfg: s.cfg, streams: &s.streams})
+	pb.RegisterWatchServer(s, &watchService{s: s})
+	pb.RegisterLeaseServer(s, &leaseService{cfg: s.cfg})
+	pb.RegisterAuthServer(s, &authService{cfg: s.cfg})
 	queues := queueService{cfg: s.cfg, kv: kvService{cfg: s.cfg}}
-	lockpb.RegisterLockServer(s.Server, &lockService{queueService: queues})
-	electionpb.RegisterElectionServer(s.Server, &electionService{queueService: queues})
-	clusterpb.RegisterClusterServer(s.Server, &clusterService{cfg: s.cfg})
-	accesspb.RegisterUsersServer(s.Server, &usersService{cfg: s.cfg})
-	recoverypb.RegisterRecoveryServer(s.Server, &recoveryService{cfg: s.cfg, streams: &s.streams})
-	healthpb.RegisterHealthServer(s.Server, s.health)
-	reflection.Register(s.Server)
+	lockpb.RegisterLockServer(s, &lockService{queueService: queues})
+	electionpb.RegisterElectionServer(s, &electionService{queueService: queues})
+	clusterpb.RegisterClusterServer(s, &clusterService{cfg: s.cfg})
+	accesspb.RegisterUsersServer(s, &usersService{cfg: s.cfg})
+	recoverypb.RegisterRecoveryServer(s, &recoveryService{cfg: s.cfg, streams: &s.streams})
+	healthpb.RegisterHealthServer(s, s.health)
+	reflection.Register(s)
 }
 
 // Provide makes the server serve from the parts of a node that is now a member of a cluster. Requests that need them waited until now (admission.go).
