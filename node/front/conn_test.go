@@ -110,8 +110,8 @@ func TestClientThatDoesNotRead(t *testing.T) {
 		c := f.dialRaw()
 		for i := range uint32(calls) {
 			c.call(2*i+1, directMethod, requestBytes)
+			synctest.Wait()
 		}
-		synctest.Wait()
 		if got, want := f.calls.Load(), int64(backlogBytes/responseBytes+1); got > want {
 			t.Errorf("%d calls were answered, want at most %d", got, want)
 		}

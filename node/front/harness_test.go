@@ -118,6 +118,7 @@ func (p pending) Wait(ctx context.Context) (any, error) {
 func (f *fixture) dial() *grpc.ClientConn {
 	f.t.Helper()
 	cc, err := grpc.NewClient("passthrough:///test", grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithStaticStreamWindowSize(initialWindow), grpc.WithStaticConnWindowSize(initialWindow),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return f.listener.DialContext(ctx) }))
 	if err != nil {
 		f.t.Fatal(err)
