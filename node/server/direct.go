@@ -159,11 +159,11 @@ func (d *directCall) try(timeout time.Duration, wake func()) router.Attempt {
 			return cfg.node().Router.StartRead(ks, req, timeout, wake)
 		}
 	case *pb.PutRequest:
-		if cmd, err := cfg.putCommand(req); err == nil {
+		if cmd, err := cfg.putCommand(d.m.cancelled, req); err == nil {
 			return cfg.node().Router.StartWrite(ks, req.Key, cmd, timeout, wake)
 		}
 	case *pb.TxnRequest:
-		if cmd, err := cfg.txnCommand(req); cmd != nil {
+		if cmd, err := cfg.txnCommand(d.m.cancelled, req); cmd != nil {
 			return cfg.node().Router.StartWrite(ks, eval.FirstKey(req), cmd, timeout, wake)
 		} else if err == nil {
 			return cfg.node().Router.StartRead(ks, req, timeout, wake)

@@ -39,7 +39,7 @@ func (s *kvService) Range(ctx context.Context, req *pb.RangeRequest) (*pb.RangeR
 
 // Put writes a key.
 func (s *kvService) Put(ctx context.Context, req *pb.PutRequest) (*pb.PutResponse, error) {
-	cmd, err := s.cfg.putCommand(req)
+	cmd, err := s.cfg.putCommand(ctx, req)
 	if err != nil {
 		return nil, err
 	}
@@ -53,11 +53,11 @@ func (s *kvService) Put(ctx context.Context, req *pb.PutRequest) (*pb.PutRespons
 }
 
 // putCommand checks a put, and returns its command.
-func (c *services) putCommand(req *pb.PutRequest) (*kvpb.Command, error) {
+func (c *services) putCommand(ctx context.Context, req *pb.PutRequest) (*kvpb.Command, error) {
 	if err := eval.CheckPut(req, c.evalLimits()); err != nil {
 		return nil, err
 	}
-	if err := c.node().Maintenance.Admit(true); err != nil {
+	if err := c.node().Maintenance.Admit(ctx, true); err != nil {
 		return nil, err
 	}
 	body, err := proto.Marshal(req)
@@ -90,7 +90,7 @@ func (s *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest)
 
 // Txn evaluates the comparisons and executes one of the two branches. If neither branch writes, it is a read.
 func (s *kvService) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse, error) {
-	cmd, err := s.cfg.txnCommand(req)
+	cmd, err := s.cfg.txnCommand(ctx, req)
 	if err != nil {
 		return nil, err
 	}
@@ -109,11 +109,11 @@ func (s *kvService) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnRespons
 }
 
 // txnCommand checks a transaction, and returns its command, or nil if it only reads.
-func (c *services) txnCommand(req *pb.TxnRequest) (*kvpb.Command, error) {
+func (c *services) txnCommand(ctx context.Context, req *pb.TxnRequest) (*kvpb.Command, error) {
 	if err := eval.CheckTxn(req, c.evalLimits()); err != nil || eval.IsReadOnly(req) {
 		return nil, err
 	}
-	if err := c.node().Maintenance.Admit(eval.Puts(req)); err != nil {
+	if err := c.node().Maintenance.Admit(ctx, eval.Puts(req)); err != nil {
 		return nil, err
 	}
 	body, err := proto.Marshal(req)
