@@ -67,12 +67,12 @@ lint: ## check the format, vet, staticcheck
 	$(STATICCHECK) -tags servers ./...
 
 .PHONY: proto
-proto: ## generate api/**/*.pb.go
+proto: ## generate api/**/*.pb.go, and the description of the REST API
 	$(BUF) lint
 	$(BUF) generate
 
 .PHONY: proto-check
-proto-check: ## check that api/**/*.pb.go is up to date
+proto-check: ## check that the generated files are up to date
 	$(BUF) lint
 	tools/proto-check.sh $(BUF)
 

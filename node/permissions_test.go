@@ -42,6 +42,7 @@ import (
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/rest"
 	"github.com/cairndb/cairn/node/trust"
 )
 
@@ -206,7 +207,11 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 		transport := &http.Transport{TLSClientConfig: cfg}
 		defer transport.CloseIdleConnections()
 		check(t, c.settled(func() error {
-			req, err := http.NewRequestWithContext(t.Context(), method, "https://"+c.cfgs[0].Listen+path, strings.NewReader(`{"key":"aw=="}`))
+			message := `{"key":"aw=="}`
+			if strings.HasPrefix(path, rest.Prefix) {
+				message = "{}"
+			}
+			req, err := http.NewRequestWithContext(t.Context(), method, "https://"+c.cfgs[0].Listen+path, strings.NewReader(message))
 			check(t, err)
 			req.Header.Set("Grpc-Metadata-Cairn-Caller-Bin", base64.StdEncoding.EncodeToString([]byte(forgedAdmin)))
 			req.Header.Set("Authorization", token)
@@ -225,8 +230,8 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 	}
 	anonymous, stranger, viewer := c.tls(admin, "", 0), c.tls(admin, "stranger", 0), c.tls(admin, "a-viewer", 0)
 	for route, needs := range c.nodes[0].http.Routes() {
-		if strings.HasPrefix(route, "/v3/") {
-			continue // the gateway follows below
+		if strings.HasPrefix(route, "/v3/") || route == rest.Prefix {
+			continue // the gateway and the REST API follow below
 		}
 		path := strings.NewReplacer("GET ", "", "{name}", "x").Replace(route)
 		for cfg, refusal := range map[*tls.Config]int{anonymous: http.StatusUnauthorized, stranger: http.StatusForbidden, viewer: http.StatusOK} {
@@ -242,7 +247,26 @@ func (c *testCluster) checkRoutes(admin *grpc.ClientConn, token string) {
 			}
 		}
 	}
-	for _, path := range []string{"//metrics", "/v3/../metrics", "/v3beta/../metrics", "/v3/%2e%2e/metrics", "/health/..%2fmetrics", "/%6detrics", "/debug/pprof/"} {
+	routes, err := rest.Routes()
+	check(t, err)
+	operator := c.tls(admin, "a-operator", 0)
+	for _, r := range routes {
+		declared, err := auth.Declared(r.FullMethod())
+		check(t, err)
+		refusals := map[*tls.Config]int{anonymous: http.StatusUnauthorized, stranger: http.StatusForbidden}
+		if declared.Needs&auth.Viewer == 0 {
+			refusals[viewer] = http.StatusForbidden
+		}
+		if declared.Needs == auth.Admin {
+			refusals[operator] = http.StatusForbidden
+		}
+		for cfg, refusal := range refusals {
+			if code, body := request(cfg, "", r.Method, regexp.MustCompile(`\{\w+}`).ReplaceAllString(r.Path, "1")); code != refusal || !strings.Contains(body, `"next":`) {
+				t.Errorf("%s %s: got %d %.200s, want %d", r.Method, r.Path, code, body, refusal)
+			}
+		}
+	}
+	for _, path := range []string{"/api/v1/docs/../status", "/api/v1/docs/..%2fstatus", "//metrics", "/v3/../metrics", "/v3beta/../metrics", "/v3/%2e%2e/metrics", "/health/..%2fmetrics", "/%6detrics", "/debug/pprof/"} {
 		if code, _ := request(anonymous, "", http.MethodGet, path); code == http.StatusOK {
 			t.Errorf("GET %s is answered", path)
 		}

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Generates the code of all .proto files into a temporary directory, and compares it with api/. The arguments are the command that runs buf.
+# Generates the code of all .proto files into a temporary directory, and compares it with the repository. The arguments are the command that runs buf.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -7,7 +7,7 @@ fresh=$(mktemp -d)
 trap 'rm -rf "$fresh"' EXIT
 "$@" generate -o "$fresh"
 
-if ! diff -rq --exclude='*.proto' --exclude=gateway.yaml "$fresh/api" api; then
-	echo "api/ does not match its .proto files: run make proto, and commit the result" >&2
+if ! diff -rq --exclude='*.proto' --exclude='*.yaml' "$fresh/api" api || ! diff -q {"$fresh"/,}node/rest/openapi.swagger.json; then
+	echo "the generated files do not match the .proto files: run make proto, and commit the result" >&2
 	exit 1
 fi

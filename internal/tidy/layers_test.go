@@ -33,6 +33,7 @@ var layers = []struct {
 	{layer: 4, packages: []string{"node/systable"}},
 	{layer: 4, packages: []string{"node/events"}},
 	{layer: 4, packages: []string{"node/pki"}},
+	{layer: 4, packages: []string{"node/rest"}, sees: []string{"api"}},
 	{layer: 5, packages: []string{"node/router"}},
 	{layer: 6, packages: []string{"node/auth"}},
 	{layer: 6, packages: []string{"node/membership"}},

@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/rest"
 )
 
 // This file puts the node's auth.Guard in front of every call, every message of a stream, and every HTTP request.
@@ -235,8 +236,8 @@ func isGateway(ctx context.Context) bool {
 	return ok && p.Addr.Network() == gatewayNetwork
 }
 
-// authorizeHTTP lets next answer the requests that have a permission. For the JSON gateway, the call that a request becomes is checked; only callers
-// without any credentials are refused here, before their request is parsed.
+// authorizeHTTP lets next answer the requests that have a permission. For the JSON gateway and the REST API, the call that a request becomes is checked; only
+// callers without any credentials are refused here, before their request is parsed.
 func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.Handler) http.Handler {
 	method := &auth.Method{Name: route, Needs: needs, Etcd: route == gatewayRoute}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -245,11 +246,15 @@ func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.H
 		if done != nil {
 			defer done()
 		}
-		if err == nil && !method.Etcd {
+		if err == nil && !method.Etcd && route != rest.Prefix {
 			var pass *auth.Pass
 			if pass, err = s.cfg.Guard.Admit(r.Context(), c); err == nil {
 				defer pass.End(nil)
 			}
+		}
+		if err != nil && route == rest.Prefix {
+			rest.WriteError(w, ToStatus(err))
+			return
 		}
 		if err != nil {
 			st := status.Convert(ToStatus(err))

@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/rest"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -83,7 +84,7 @@ func ToStatus(err error) error {
 	case errors.As(err, &joining):
 		return status.Error(codes.Unavailable, joining.Error())
 	case errors.As(err, &declined):
-		return status.Error(refusalCodes[declined.For], declined.Error())
+		return rest.Error(refusalCodes[declined.For], declined.Reason, declined.Instead)
 	case errors.As(err, &typed):
 		return status.Error(typed.Code(), typed.Error())
 	}

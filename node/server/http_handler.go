@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/rest"
 	"github.com/cairndb/cairn/raftgroup"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -30,6 +31,8 @@ type HTTPConfig struct {
 	Conn *grpc.ClientConn
 	// Version is the version of etcd whose API is served.
 	Version string
+	// Address returns the advertised address of the node.
+	Address func() string
 	// Member reports whether the node is part of a cluster.
 	Member func() bool
 	// Live returns an error if the process itself is unhealthy, such as when its store cannot be read.
@@ -50,13 +53,13 @@ type HTTPConfig struct {
 // Validate returns an error if a field is missing.
 func (c *HTTPConfig) Validate() error {
 	if c.Conn == nil || c.Version == "" || c.Member == nil || c.Live == nil || c.HasLeader == nil || c.Alarms == nil || c.Keyspace == nil || c.Metrics == nil ||
-		c.Authorize == nil || c.Logger == nil {
+		c.Address == nil || c.Authorize == nil || c.Logger == nil {
 		return errors.New("HTTP handler: incomplete configuration")
 	}
 	return nil
 }
 
-// HTTPHandler serves a node's HTTP endpoints in etcd's formats: version, health, metrics, and the JSON gateway.
+// HTTPHandler serves a node's HTTP endpoints: the REST API, and in etcd's formats version, health, metrics, and the JSON gateway.
 //
 // It has no access to the node itself. Requests that need the node go through a connection to its own gRPC server, so that all rules for clients
 // apply: admission, the choice of the keyspace, and time limits.
@@ -80,13 +83,16 @@ func (h *HTTPHandler) OnReplicaChanged(c raftgroup.StateChange) {
 // LeaderChanges returns how often the leader of the default keyspace's first range has changed, as far as this node observed.
 func (h *HTTPHandler) LeaderChanges() uint64 { return h.leaderChanges.Load() }
 
-// NewHTTPHandler returns an HTTPHandler. It rejects requests that a browser sends for pages of other origins: the browser would add its user's certificate, and
-// may reach nodes that the page's server cannot. Programs send no origin and are not affected.
+// NewHTTPHandler returns an HTTPHandler.
 func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
 	gateway, err := newGateway(&cfg)
+	if err != nil {
+		return nil, err
+	}
+	api, err := rest.NewHandler(cfg.Conn)
 	if err != nil {
 		return nil, err
 	}
@@ -98,6 +104,10 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	}
 	handle(gatewayRoute, auth.User, overWebSocket(gateway))
 	handle("/v3/auth/authenticate", auth.Public, gateway)
+	handle(rest.Prefix, auth.Viewer, api)
+	docs := rest.NewDocs()
+	handle("GET "+rest.DocsPath, auth.Public, docs)
+	handle("GET "+rest.OpenAPIPath, auth.Public, docs)
 	handle("/version", auth.Public, get(cfg.version))
 	handle("/metrics", auth.Viewer, cfg.Metrics)
 	handle("GET /config/{name}", auth.Viewer, http.HandlerFunc(cfg.config))
@@ -106,7 +116,7 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	probe("/health", h.health(k))
 	k.install(probe, "livez", k.livez())
 	k.install(probe, "readyz", k.readyz())
-	h.Handler = http.NewCrossOriginProtection().Handler(legacyPaths(mux))
+	h.Handler = refuseForeignPages(cfg.Address, legacyPaths(mux))
 	return h, nil
 }
 

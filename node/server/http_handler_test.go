@@ -27,6 +27,7 @@ import (
 	"github.com/cairndb/cairn/node/auth"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/caller"
 )
 
 // grpcNode is a gRPC server with set responses, and what else an HTTPHandler uses. node/e2e tests the handler with a real node.
@@ -90,6 +91,7 @@ func (n *grpcNode) serve(t *testing.T) http.Handler {
 	h, err := NewHTTPHandler(HTTPConfig{
 		Conn: conn, Version: "3.6.0", Member: func() bool { return !n.joining }, Live: func() error { return n.live },
 		HasLeader: func() bool { return !n.leaderless }, Alarms: func() []*pb.AlarmMember { return n.alarms },
+		Address:   func() string { return "node1.example:7400" },
 		Keyspace:  func(port int) string { return map[int]string{7: "shards"}[port] },
 		Metrics:   http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, "metrics\n") }),
 		Authorize: func(_ string, _ auth.Permissions, next http.Handler) http.Handler { return next },
@@ -264,5 +266,32 @@ func TestHealthChecksAreCounted(t *testing.T) {
 func TestHTTPConfigValidate(t *testing.T) {
 	if _, err := NewHTTPHandler(HTTPConfig{}); err == nil {
 		t.Error("empty configuration: got no error, want one")
+	}
+}
+
+func TestReboundNamesAreRefused(t *testing.T) {
+	h := (&grpcNode{}).serve(t)
+	loopback, network := net.IPv4(127, 0, 0, 1), net.IPv4(10, 0, 0, 1)
+	for _, c := range []struct {
+		who          caller.Kind
+		at           net.IP
+		host, origin string
+		want         int
+	}{
+		{caller.Insecure, loopback, "rebound.example:7400", "", http.StatusForbidden},
+		{caller.Insecure, loopback, "127.0.0.1.rebound.example", "", http.StatusForbidden},
+		{caller.Insecure, loopback, "[::1]:7400", "", http.StatusOK},
+		{caller.Insecure, loopback, "Node1.example", "", http.StatusOK},
+		{caller.Insecure, network, "balancer.example", "", http.StatusOK},
+		{caller.Insecure, network, "rebound.example", "http://rebound.example", http.StatusForbidden},
+		{caller.Insecure, network, "node1.example:7400", "http://node1.example:7400", http.StatusOK},
+		{caller.User, loopback, "balancer.example", "https://balancer.example", http.StatusOK},
+	} {
+		ctx := context.WithValue(caller.NewContext(t.Context(), caller.Caller{Kind: c.who}), http.LocalAddrContextKey, &net.TCPAddr{IP: c.at})
+		r := httptest.NewRequestWithContext(ctx, http.MethodPost, "http://"+c.host+"/v3/kv/range", strings.NewReader(`{"key":"Zm9v"}`))
+		r.Header.Set("Origin", c.origin)
+		if code, body := respond(h, r); code != c.want {
+			t.Errorf("%+v: got %d %s", c, code, body)
+		}
 	}
 }

@@ -20,7 +20,7 @@ const bearer = "Bearer"
 // (github.com/tmc/grpc-websocket-proxy). A client's message is one JSON request. Each response is a text message: {"result": …}, or
 // {"error": …} before the connection is closed. Requests that do not upgrade the connection go to next.
 //
-// Unlike etcd, it rejects pages of other origins, as websocket.Accept does by default. The check in NewHTTPHandler permits every GET, and the
+// Unlike etcd, it rejects pages of other origins, as websocket.Accept does by default. refuseForeignPages permits every GET, and the
 // upgrade is one.
 func overWebSocket(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {

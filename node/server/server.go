@@ -174,6 +174,7 @@ func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTP
 	err = s.AlsoHTTP(func(conn *grpc.ClientConn) (http.Handler, error) {
 		h, err = NewHTTPHandler(HTTPConfig{
 			Conn: conn, Version: EtcdVersion, Live: live, Metrics: metrics, Authorize: s.authorizeHTTP, Logger: s.cfg.Logger,
+			Address:   func() string { return s.cfg.Identity().Address },
 			Member:    func() bool { return s.cfg.Identity().ClusterID != 0 },
 			HasLeader: func() bool { return s.cfg.hasLeader(base.KeyspaceDefault, nil) },
 			Alarms: func() []*pb.AlarmMember {
