@@ -33,6 +33,7 @@ import (
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/shards"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/shard"
 )
@@ -76,6 +77,8 @@ type Config struct {
 	ReplaceLost bool
 	// UnsafeTesting lets anyone who can reach the node inject disk and clock faults. Use it only in tests.
 	UnsafeTesting bool
+	// OTLPEndpoint is the URL of an OpenTelemetry collector that gets the node's traces over HTTP. Default: no traces. See docs/monitoring.md.
+	OTLPEndpoint string
 	// Logger receives the node's log. Default: none.
 	Logger *slog.Logger
 }
@@ -104,6 +107,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 	c := node.Config{
 		StoreDir: cfg.Store, Name: cfg.Name, Listen: listen, Advertise: cfg.Advertise, Join: cfg.Join, BootstrapExpect: cfg.BootstrapExpect,
 		Locality: locality, Attributes: cfg.Attributes, ReplaceLost: cfg.ReplaceLost, UnsafeTesting: cfg.UnsafeTesting, Logger: cfg.Logger, Version: base.Release,
+		Tracing:  tracing.Options{Endpoint: cfg.OTLPEndpoint},
 		Security: trust.Options{Token: cfg.Token, Insecure: cfg.Insecure, Hosts: cfg.Hosts, CertFile: cfg.CertFile, KeyFile: cfg.KeyFile, ClientCAFile: cfg.ClientCAFile},
 	}
 	self := cmp.Or(cfg.Advertise, listen)

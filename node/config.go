@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/raftgroup/support"
 )
@@ -52,6 +53,8 @@ type Config struct {
 	Receivers []delivery.Receiver
 	// Process restarts the node for rolling restarts and upgrades. nil: they fail before they change anything.
 	Process delivery.Process
+	// Tracing selects the collector of traces. The zero value turns tracing off.
+	Tracing tracing.Options
 	// Version is the semantic version of the binary.
 	Version string
 	Logger  *slog.Logger
@@ -122,8 +125,10 @@ func (c *Config) Validate() error {
 		}
 	}
 	errs = append(errs, membership.CheckSources(c.Join, c.BootstrapExpect)...)
-	if joined, ok := c.Security.Validate().(interface{ Unwrap() []error }); ok {
-		errs = append(errs, joined.Unwrap()...)
+	for _, err := range []error{c.Security.Validate(), c.Tracing.Validate()} {
+		if joined, ok := err.(interface{ Unwrap() []error }); ok {
+			errs = append(errs, joined.Unwrap()...)
+		}
 	}
 	for name, a := range c.ListenKeyspace {
 		if _, _, err := net.SplitHostPort(a); err != nil || name == "" {

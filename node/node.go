@@ -34,6 +34,7 @@ import (
 	"github.com/cairndb/cairn/node/server"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/node/watch"
 	"github.com/cairndb/cairn/transport"
@@ -54,6 +55,7 @@ type Node struct {
 	creds     *trust.Credentials
 	joiner    *membership.Joiner
 	guard     *auth.Guard
+	tracer    *tracing.Tracer // nil: tracing is off
 	server    *server.Server
 	http      *server.HTTPHandler
 	faults    *faults                // injects disk and clock faults in tests
@@ -167,9 +169,12 @@ func (n *Node) open() (err error) {
 	if err != nil {
 		return err
 	}
+	if n.tracer, err = tracing.New(n.cfg.Tracing, n.cfg.Advertise, n.cfg.Version, n.cfg.Logger); err != nil {
+		return err
+	}
 	n.server, err = server.NewServer(server.Config{
 		Bootstrap: bootstrap{n.joiner, n}, Logger: n.cfg.Logger, MaxRequestBytes: n.cfg.MaxRequestBytes, MaxTxnOps: n.cfg.MaxTxnOps, Bound: n.keyspaceByPort,
-		Acceptor: n.creds, Guard: n.guard, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(),
+		Acceptor: n.creds, Guard: n.guard, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(), Tracer: n.tracer,
 	})
 	if err != nil {
 		return err
@@ -228,7 +233,7 @@ func (n *Node) newMember() (*member, error) {
 	if err != nil {
 		return nil, err
 	}
-	m.router = router.New(router.Config{Node: self, CreatedMicros: id.ClusterCreatedUnixMicros, UnixMicros: micros, Logger: log}, m.store, m.transport, n.registry)
+	m.router = router.New(router.Config{Node: self, CreatedMicros: id.ClusterCreatedUnixMicros, UnixMicros: micros, Tracer: n.tracer, Logger: log}, m.store, m.transport, n.registry)
 	m.events = events.Open(events.Config{Path: filepath.Join(n.cfg.StoreDir, "events"), Node: self, Incarnation: n.disk.Incarnation(), UnixMicros: micros, Logger: log})
 	if m.shards, err = shards.New(shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log}, m.store, m.router, n.registry); err != nil {
 		return nil, err
@@ -258,7 +263,7 @@ func (n *Node) newMember() (*member, error) {
 	m.delivery = n.newDelivery(m)
 	m.ops = ops.New(ops.Config{
 		Node: self, Cluster: ops.NewCluster(m.router, nodeStatus{m.members, m, self}), Store: opsStore{m.store, m.shards}, Status: n.server.Status,
-		Targets: m.delivery.Targets, Events: m.events, UnixMicros: micros, Logger: log,
+		Targets: m.delivery.Targets, Tracer: n.tracer, Events: m.events, UnixMicros: micros, Logger: log,
 	})
 	m.maintenance, err = maintenance.New(maintenance.Config{
 		Identity: id, Engine: n.disk.Engine, Quota: n.cfg.QuotaBytes, Retention: n.cfg.Retention, OwnHistory: n.cfg.OwnHistory, Version: n.cfg.Version,
@@ -354,6 +359,7 @@ func (n *Node) fail(err error) {
 func (n *Node) Stop(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.StopTimeout)
 	defer cancel()
+	defer n.tracer.Stop()
 	n.stopping.Store(true)
 	n.server.SetServing(false)
 	if m := n.member.Load(); m != nil {

@@ -12,9 +12,11 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/ops"
 	"github.com/cairndb/cairn/node/server"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/systable"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
 )
@@ -147,9 +149,9 @@ func (s nodeStatus) NodeStatus(ctx context.Context, node base.NodeID, ranges boo
 	return out, err
 }
 
-// reading returns the values for a metrics scrape. It calls no other node, waits for no loop, and looks at a single range.
+// reading returns the values for a metrics scrape. It calls no other node, and waits for no loop.
 func (n *Node) reading() *server.Reading {
-	r := &server.Reading{Version: n.cfg.Version, EtcdVersion: server.EtcdVersion, Calls: n.server.CallCounts()}
+	r := &server.Reading{Version: n.cfg.Version, EtcdVersion: server.EtcdVersion, Calls: n.server.CallCounts(), Keyspaces: n.server.KeyspaceCounts()}
 	r.Healthy, r.Unhealthy = n.http.HealthChecks()
 	r.Received, r.Sent = n.server.Traffic()
 	m := n.member.Load()
@@ -191,8 +193,29 @@ func (n *Node) reading() *server.Reading {
 	ws := m.watches.Counts()
 	out.WatchStreams, out.Watches, out.WatchesBehind, out.WatchEvents, out.WatchResponses = ws.Streams, ws.Watches, ws.Behind, ws.Events, ws.Responses
 	out.WatchPulls, out.WatchCloses, out.WatchFailed = ws.Pulls, ws.Closes, ws.Failed
+	for _, g := range m.shards.Counts() {
+		out.Groups = append(out.Groups, server.Group(g))
+	}
+	out.GroupShards = m.groupShards(n.ctx)
 	r.Member = out
 	return r
+}
+
+// groupShards returns the number of shards of each group, if this node leads `sys`.
+func (m *member) groupShards(ctx context.Context) map[string]uint32 {
+	if m.router.CheckLeads(base.RangeSys) != nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, ops.StatusTimeout) // in case the replica is removed just now
+	defer cancel()
+	records, _ := systable.Keyspaces(ctx, systable.Serializable(m.router)) // on failure, this scrape lacks the series
+	out := make(map[string]uint32)
+	for _, r := range records {
+		if r.ShardGroup != nil && r.State != metapb.KeyspaceState_KEYSPACE_STATE_DROPPING {
+			out[r.Name] = r.ShardGroup.Shards
+		}
+	}
+	return out
 }
 
 // newDelivery connects the node's documents to their receivers.

@@ -890,6 +890,7 @@ type Request struct {
 	Kind          RequestKind            `protobuf:"varint,3,opt,name=kind,proto3,enum=cairn.range.v1.RequestKind" json:"kind,omitempty"`
 	Body          []byte                 `protobuf:"bytes,4,opt,name=body,proto3" json:"body,omitempty"`
 	TimeoutMicros uint64                 `protobuf:"varint,5,opt,name=timeout_micros,json=timeoutMicros,proto3" json:"timeout_micros,omitempty"` // time until the caller's deadline
+	Traceparent   string                 `protobuf:"bytes,6,opt,name=traceparent,proto3" json:"traceparent,omitempty"`                           // as in W3C Trace Context; empty: the request is not traced
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -957,6 +958,13 @@ func (x *Request) GetTimeoutMicros() uint64 {
 		return x.TimeoutMicros
 	}
 	return 0
+}
+
+func (x *Request) GetTraceparent() string {
+	if x != nil {
+		return x.Traceparent
+	}
+	return ""
 }
 
 // BarrierID identifies a write barrier of the sending node.
@@ -3418,13 +3426,14 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\vtoken_epoch\x18\x04 \x01(\x04R\n" +
 	"tokenEpoch\"C\n" +
 	"\fRequestFrame\x123\n" +
-	"\brequests\x18\x01 \x03(\v2\x17.cairn.range.v1.RequestR\brequests\"\xa0\x01\n" +
+	"\brequests\x18\x01 \x03(\v2\x17.cairn.range.v1.RequestR\brequests\"\xc2\x01\n" +
 	"\aRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12/\n" +
 	"\x04kind\x18\x03 \x01(\x0e2\x1b.cairn.range.v1.RequestKindR\x04kind\x12\x12\n" +
 	"\x04body\x18\x04 \x01(\fR\x04body\x12%\n" +
-	"\x0etimeout_micros\x18\x05 \x01(\x04R\rtimeoutMicros\"R\n" +
+	"\x0etimeout_micros\x18\x05 \x01(\x04R\rtimeoutMicros\x12 \n" +
+	"\vtraceparent\x18\x06 \x01(\tR\vtraceparent\"R\n" +
 	"\tBarrierID\x12!\n" +
 	"\fbegan_micros\x18\x01 \x01(\x03R\vbeganMicros\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x10\n" +

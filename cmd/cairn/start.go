@@ -25,6 +25,7 @@ import (
 	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/shards"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/raftgroup/support"
 )
@@ -56,7 +57,7 @@ type startFlags struct {
 	supportDuration          time.Duration
 	watchProgress            time.Duration
 	logLevel, logFormat      string
-	pprof                    string
+	pprof, otlpEndpoint      string
 	postgres                 string
 	security                 trust.Options
 	configFiles              []string
@@ -185,6 +186,7 @@ func (f *startFlags) register(c *cobra.Command) {
 	fs.DurationVar(&f.watchProgress, "watch-progress-notify-interval", watchhub.WatchProgressInterval, "interval of progress notifications on idle watches that requested them; at least "+node.WatchProgressLeast.String())
 	fs.StringVar(&f.logLevel, "log-level", "info", "log `LEVEL`: debug, info, warn or error")
 	fs.StringVar(&f.logFormat, "log-format", "text", "log `FORMAT`: text or json")
+	fs.StringVar(&f.otlpEndpoint, "otlp-endpoint", "", "send traces to the OpenTelemetry collector at `URL` (default: $OTEL_EXPORTER_OTLP_ENDPOINT)")
 	fs.StringVar(&f.pprof, "pprof", "", "serve Go profiles on `HOST:PORT`")
 	completeValues(c, "log-level", "debug", "info", "warn", "error")
 	completeValues(c, "log-format", "text", "json")
@@ -221,6 +223,7 @@ func (f *startFlags) config(e env) (node.Config, error) {
 		WatchProgressInterval: f.watchProgress, SupportInterval: f.supportInterval, SupportDuration: f.supportDuration, Retention: keep,
 		Locality: locality, Attributes: f.attributes, Shards: agents, Receivers: files, UnsafeTesting: f.unsafeTesting, Version: version, Logger: logger,
 	}
+	cfg.Tracing = tracing.FromEnvironment(e.getenv, f.otlpEndpoint)
 	cfg.Security = f.security
 	cfg.Security.Token = e.getenv(tokenEnv)
 	cfg.EnsureDefaults()

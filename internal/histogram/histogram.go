@@ -20,6 +20,15 @@ const (
 type Histogram struct {
 	counts [buckets]atomic.Uint64
 	micros atomic.Uint64 // sum of all durations
+	// exemplars has the latest one for each bound of Totals, and for longer durations.
+	exemplars [lastDoubling - firstDoubling + 2]atomic.Pointer[Exemplar]
+}
+
+// Exemplar is a duration for which there is a trace.
+type Exemplar struct {
+	At      time.Time
+	Took    time.Duration
+	TraceID string
 }
 
 // Record adds a duration.
@@ -28,11 +37,20 @@ func (h *Histogram) Record(d time.Duration) {
 	h.micros.Add(uint64(max(0, d.Microseconds())))
 }
 
+// SetExemplar replaces the exemplar of similar durations, unless e has no trace. It does not count the duration.
+func (h *Histogram) SetExemplar(e Exemplar) {
+	if e.TraceID != "" {
+		h.exemplars[min(bits.Len64(uint64(max(0, e.Took.Microseconds()))>>firstDoubling), len(h.exemplars)-1)].Store(&e)
+	}
+}
+
 // Totals has the counts of a histogram since its creation.
 type Totals struct {
 	Below map[time.Duration]uint64 // number of shorter durations, by bound: 64 µs and its doublings up to half a minute
 	Count uint64
 	Sum   time.Duration
+
+	Exemplars []Exemplar // at most one for each bound
 }
 
 const (
@@ -53,6 +71,11 @@ func (h *Histogram) Totals() Totals {
 	}
 	for ; at < buckets; at++ {
 		t.Count += h.counts[at].Load()
+	}
+	for i := range h.exemplars {
+		if e := h.exemplars[i].Load(); e != nil {
+			t.Exemplars = append(t.Exemplars, *e)
+		}
 	}
 	t.Sum = time.Duration(h.micros.Load()) * time.Microsecond
 	return t

@@ -231,6 +231,9 @@ func (p *Pass) decideAgain(r *rules) {
 	p.now.Store(&decision{a, r})
 }
 
+// KeyspaceName returns the name by which a call of etcd's API has selected its keyspace.
+func (p *Pass) KeyspaceName() string { return p.keyspaceName }
+
 // End ends a call with the status that the client gets.
 func (p *Pass) End(err error) {
 	p.release()

@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/meta/rollout"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -32,9 +33,10 @@ type Config struct {
 	Status func(context.Context) *clusterpb.StatusResponse
 	// Targets returns the last answer to this node's heartbeats, or nil.
 	Targets    func() *metapb.Targets
-	Settle     time.Duration // between reserving nodes for a hold and judging them; 0: operation.OperationSettle
-	Events     *events.Log   // nil: events are discarded
-	UnixMicros func() int64  // wall clock
+	Settle     time.Duration   // between reserving nodes for a hold and judging them; 0: operation.OperationSettle
+	Events     *events.Log     // nil: events are discarded
+	Tracer     *tracing.Tracer // nil: operations are not traced
+	UnixMicros func() int64    // wall clock
 	Logger     *slog.Logger
 }
 

@@ -119,6 +119,7 @@ func (m *Manager) step(op *metapb.Operation, r *records) error {
 	written, err := t.Commit(ctx, m.cfg.Cluster)
 	if written && c.Op != nil {
 		m.countEnded(c.Op)
+		m.trace(ctx, r, c.Op)
 	}
 	return err
 }

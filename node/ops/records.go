@@ -26,6 +26,7 @@ type records struct {
 	nodes    []*metapb.NodeRecord
 	revision map[string]int64 // by key
 	nodeKeys map[uint64][]byte
+	changed  []*metapb.Operation // added to a transaction
 
 	at        int64 // revision of `sys` at which all of them were read
 	documents []*metapb.Document
@@ -106,6 +107,7 @@ func (r *records) add(t *systable.Txn, c operation.Change) {
 		key := systable.OperationKey(c.Op.OpId)
 		t.At(key, r.revision[string(key)])
 		t.PutMessage(key, c.Op)
+		r.changed = append(r.changed, c.Op)
 	}
 	for _, n := range c.Nodes {
 		key := r.nodeKeys[n.NodeId]
@@ -166,6 +168,7 @@ func (m *Manager) change(ctx context.Context, decide func(*records, *systable.Tx
 		var ambiguous *base.Ambiguous
 		switch {
 		case err == nil && done:
+			m.trace(ctx, r, r.changed...)
 			return nil
 		case err != nil && (!errors.As(err, &ambiguous) || ctx.Err() != nil):
 			return err

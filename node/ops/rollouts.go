@@ -180,6 +180,7 @@ func (m *Manager) commitStep(r *records, c *rollout.Change) error {
 	written, err := t.Commit(ctx, m.cfg.Cluster)
 	if written {
 		m.countEnded(c.Op)
+		m.trace(ctx, r, c.Op)
 		m.cfg.Logger.Info("rollout", "id", c.Op.OpId, "what", operation.Describe(c.Op), "step", c.What)
 		m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_ROLLOUT, Message: fmt.Sprintf("operation %d (%s): %s", c.Op.OpId, operation.Describe(c.Op), c.What)})
 	}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -79,7 +80,10 @@ func patience(kind rangepb.RequestKind) time.Duration {
 
 // call sends a request, waits for the response and decodes it into out. If the request certainly had no effect, or may be repeated, and the node does not
 // answer, it fails with a *base.NotLeader, so that it can be tried elsewhere.
-func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) error {
+func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) (err error) {
+	_, span := tracing.Start(ctx, "router.forward")
+	span.SetPeer(s.to)
+	defer func() { span.End(err) }()
 	if s.to == s.r.cfg.Node {
 		return &base.NotLeader{Range: id} // the descriptor lists no other node, and this one has no replica
 	}
@@ -95,7 +99,7 @@ func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.
 		timeout = max(0, time.Until(t))
 	}
 	c := &call{rng: id, kind: kind, done: make(chan answer, 1)}
-	if err := s.send(c, &rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body, TimeoutMicros: uint64(timeout.Microseconds())}); err != nil {
+	if err := s.send(c, &rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body, TimeoutMicros: uint64(timeout.Microseconds()), Traceparent: span.Parent()}); err != nil {
 		return err
 	}
 	a := s.await(ctx, c)

@@ -9,6 +9,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/tracing"
 )
 
 // request is a request on its way. route.Request decides where it goes; next looks ranges up and waits.
@@ -84,7 +85,9 @@ func (r *Router) afterFailure(ctx context.Context, q *request) error {
 		}
 		next.Wait = min(next.Wait, q.refuseAt.Sub(now))
 	}
+	_, span := tracing.Start(ctx, "router.backoff")
 	r.pause(ctx, next.Wait, q.changed)
+	span.End(err)
 	switch {
 	case r.ctx.Err() != nil:
 		return base.ErrStopped

@@ -22,6 +22,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
@@ -31,7 +32,8 @@ type Config struct {
 	Node base.NodeID
 	// CreatedMicros is the creation time of the cluster, the origin of the revisions of sharded keyspaces.
 	CreatedMicros int64
-	UnixMicros    func() int64 // wall clock; nil: that of the machine
+	UnixMicros    func() int64    // wall clock; nil: that of the machine
+	Tracer        *tracing.Tracer // nil: forwarded requests get no spans
 	Logger        *slog.Logger
 }
 
@@ -165,6 +167,8 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 	if err != nil {
 		return nil, err
 	}
+	ctx, span := tracing.Start(ctx, "router.write")
+	defer span.End(nil)
 	for q := newRequest(ks, key); ; {
 		to, err := r.next(ctx, q) // finds the range, or waits for a leader after a failure
 		if err != nil {
@@ -216,6 +220,8 @@ func (r *Router) ReadTxn(ctx context.Context, ks base.KeyspaceID, req *pb.TxnReq
 
 // read serves a linearizable read from the local replica, or from another node if there is none.
 func (r *Router) read(ctx context.Context, ks base.KeyspaceID, key []byte, req, out proto.Message) error {
+	ctx, span := tracing.Start(ctx, "router.read")
+	defer span.End(nil)
 	return r.each(ctx, ks, key, func(to target) error { return r.readAt(ctx, r.preferLocal(to), req, out) })
 }
 

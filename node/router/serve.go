@@ -27,6 +27,8 @@ type servedStream struct {
 	from base.NodeID
 	ctx  context.Context
 
+	spans sync.Map // of traced requests that are not answered yet
+
 	mu        sync.Mutex
 	responses []*rangepb.Response
 	writes    int    // accepted and not answered
@@ -165,6 +167,9 @@ func (r *Router) Drain(ctx context.Context) {
 
 // serve starts to serve a request, and does not block.
 func (s *servedStream) serve(q *rangepb.Request) {
+	if q.Traceparent != "" {
+		s.startSpan(q)
+	}
 	r, id := s.r, base.RangeID(q.RangeId)
 	timeout := time.Duration(min(q.TimeoutMicros, uint64(base.RequestTimeout.Microseconds()))) * time.Microsecond
 	until := r.store.Now().Add(timeout)
@@ -206,6 +211,9 @@ func (s *servedStream) serve(q *rangepb.Request) {
 
 // respond queues a response. The queue has no limit of its own, because there is at most one response per request.
 func (s *servedStream) respond(q *rangepb.Request, m proto.Message, err error) {
+	if q.Traceparent != "" {
+		s.endSpan(q, err)
+	}
 	st, _ := s.r.store.State(base.RangeID(q.RangeId))
 	resp := &rangepb.Response{Id: q.Id, Term: st.Term}
 	if err == nil {

@@ -131,7 +131,11 @@ func fencedMethod(method string) bool {
 // unary counts every unary call, and answers it.
 func (s *Server) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	c := s.counts.start(info.FullMethod)
-	resp, err := s.answer(ctx, req, info, handler)
+	answer := (*Server).answer
+	if s.isTraced(ctx, info.FullMethod) {
+		answer = (*Server).answerTraced
+	}
+	resp, err := answer(s, ctx, req, info, handler)
 	c.end(err)
 	return resp, err
 }
@@ -152,8 +156,10 @@ func (s *Server) answer(ctx context.Context, req any, info *grpc.UnaryServerInfo
 	if err != nil {
 		return nil, failed(ctx, info.FullMethod, err)
 	}
+	start := time.Now()
 	resp, err := s.handle(admitted, pass, handler)
 	err = failed(ctx, info.FullMethod, err)
+	s.keyspaceCounts.record(pass, time.Since(start), err)
 	pass.End(err)
 	return resp, err
 }

@@ -26,6 +26,8 @@ type methodCounts struct {
 	started atomic.Uint64
 	ended   [codes.Unauthenticated + 1]atomic.Uint64
 	took    *histogram.Histogram // nil for streams, whose duration depends on the client
+
+	tracedAt atomic.Int64 // Unix second of the last call that was traced without a header
 }
 
 // activeCall is a running call.

@@ -6,6 +6,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"strings"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/grpc"
@@ -17,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/api/electionpb"
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/tracing"
 )
 
 // newGateway returns etcd's own gateway, generated from its protocol, which translates each JSON request into one call. The marshaler has etcd's
@@ -28,6 +30,12 @@ func newGateway(cfg *HTTPConfig) (http.Handler, error) {
 			UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
 		}}}),
 		runtime.WithMetadata(cfg.keyspace),
+		runtime.WithIncomingHeaderMatcher(func(name string) (string, bool) {
+			if strings.EqualFold(name, tracing.ParentHeader) {
+				return name, true
+			}
+			return runtime.DefaultHeaderMatcher(name)
+		}),
 	)
 	for _, register := range []func(context.Context, *runtime.ServeMux, *grpc.ClientConn) error{
 		gw.RegisterKVHandler, gw.RegisterWatchHandler, gw.RegisterLeaseHandler, gw.RegisterClusterHandler, gw.RegisterMaintenanceHandler,

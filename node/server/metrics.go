@@ -16,14 +16,15 @@ import (
 	"github.com/cairndb/cairn/internal/histogram"
 )
 
-// This file exports a node's metrics to Prometheus. Other packages keep plain counters, which are copied into a Reading at each scrape. Neither the
-// size of a Reading nor the cost of taking it grows with the number of ranges.
+// This file exports a node's metrics to Prometheus. Other packages keep plain counters, which are copied into a Reading at each scrape. The
+// size of a Reading does not grow with the number of ranges.
 
 // Reading has the values of a node's counters at one time. Member is nil before the node is part of a cluster.
 type Reading struct {
 	Version, EtcdVersion string
 	Serving              bool // clients
 	Calls                []CallCount
+	Keyspaces            []KeyspaceCount
 	Healthy, Unhealthy   uint64 // answers of /health
 	Received, Sent       uint64 // bytes of messages from and to clients
 	Member               *Member
@@ -62,6 +63,9 @@ type Member struct {
 	OperationsRunning, OperationsPaused int
 	OperationsDone, OperationsFailed    uint64
 
+	Groups      []Group
+	GroupShards map[string]uint32 // number of shards by group; only on the leader of `sys`
+
 	WatchStreams, Watches, WatchesBehind int // streams of clients; watches on them; streams that are behind
 	WatchEvents, WatchResponses          uint64
 	WatchPulls, WatchCloses, WatchFailed uint64
@@ -76,11 +80,21 @@ type Peer struct {
 	Trips                            histogram.Totals // from a request to its answer
 }
 
+// Group sums up this node's copies of a shard group.
+type Group struct {
+	Group                   string
+	Attached                bool
+	Copies, Leaders, Failed int
+	Bytes                   uint64
+	Rate                    float64
+}
+
 // MetricsHandler serves scrapes. It calls read for each, from any goroutine.
 func MetricsHandler(read func() *Reading, log *slog.Logger) http.Handler {
 	reg := prometheus.NewRegistry()
 	reg.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), &collector{read})
 	return promhttp.HandlerFor(reg, promhttp.HandlerOpts{
+		EnableOpenMetrics:   true, // the text format that has exemplars
 		ErrorLog:            errorLog{log},
 		MaxRequestsInFlight: scrapesInFlight,
 	})
@@ -104,11 +118,13 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 	s := &sink{ch: ch}
 	s.node(r)
 	s.calls(r.Calls)
+	s.keyspaces(r.Keyspaces)
 	if m := r.Member; m != nil {
 		s.store(m)
 		s.load(m.Load)
 		s.cluster(m)
 		s.watches(m)
+		s.shardGroups(m)
 		s.etcd(m)
 	}
 }
@@ -144,7 +160,15 @@ func (s *sink) histogram(name, help string, t histogram.Totals, labels ...string
 	for d, n := range t.Below {
 		below[d.Seconds()] = n
 	}
-	s.ch <- prometheus.MustNewConstHistogram(prometheus.NewDesc(name, help, names, nil), t.Count, t.Sum.Seconds(), below, values...)
+	metric := prometheus.MustNewConstHistogram(prometheus.NewDesc(name, help, names, nil), t.Count, t.Sum.Seconds(), below, values...)
+	var exemplars []prometheus.Exemplar
+	for _, e := range t.Exemplars {
+		exemplars = append(exemplars, prometheus.Exemplar{Value: e.Took.Seconds(), Labels: prometheus.Labels{"trace_id": e.TraceID}, Timestamp: e.At})
+	}
+	if len(exemplars) > 0 {
+		metric = prometheus.MustNewMetricWithExemplars(metric, exemplars...)
+	}
+	s.ch <- metric
 }
 
 func truth(b bool) float64 {

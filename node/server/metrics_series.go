@@ -1,13 +1,15 @@
 package server
 
 import (
+	"maps"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
 )
 
-// This file defines the series. Names are only added, never changed or removed; docs/operations.md lists those to watch.
+// This file defines the series. Names are only added, never changed or removed; deploy/monitoring has those to watch.
 
 func (s *sink) node(r *Reading) {
 	s.gauge("cairn_build_info", "Always 1; the label is the version of cairn.", 1, "version", r.Version)
@@ -30,6 +32,28 @@ func (s *sink) calls(calls []CallCount) {
 		if c.Kind == unaryKind {
 			s.histogram("grpc_server_handling_seconds", "Latency of unary gRPC calls.", c.Took, of...)
 		}
+	}
+}
+
+func (s *sink) keyspaces(counts []KeyspaceCount) {
+	for _, k := range counts {
+		s.histogram("cairn_keyspace_request_duration_seconds", "Latency of this node's unary calls for the keys and leases of a keyspace.", k.Took, "keyspace", k.Name)
+		s.counter("cairn_keyspace_requests_failed_total", "Of these calls, those that failed through no fault of the client.", k.Failed, "keyspace", k.Name)
+	}
+}
+
+func (s *sink) shardGroups(m *Member) {
+	groups := slices.Sorted(maps.Keys(m.GroupShards))
+	for _, name := range groups[:min(len(groups), MetricsKeyspaces)] {
+		s.gauge("cairn_shard_group_shards", "Shards of the group. Only the leader of sys reports them.", float64(m.GroupShards[name]), "group", name)
+	}
+	for _, g := range m.Groups { // as many as the node was configured with
+		s.gauge("cairn_shard_group_attached", "1 if this node's storage for the group is attached.", truth(g.Attached), "group", g.Group)
+		s.gauge("cairn_shard_group_copies", "Copies of the group's shards on this node.", float64(g.Copies), "group", g.Group)
+		s.gauge("cairn_shard_group_leaders", "Of these copies, those that serve clients.", float64(g.Leaders), "group", g.Group)
+		s.gauge("cairn_shard_group_failed_copies", "Of these copies, those for which the storage reports a failure.", float64(g.Failed), "group", g.Group)
+		s.gauge("cairn_shard_group_bytes", "Size of these copies.", float64(g.Bytes), "group", g.Group)
+		s.gauge("cairn_shard_group_requests_per_second", "Request rate of these copies, averaged over seconds.", g.Rate, "group", g.Group)
 	}
 }
 

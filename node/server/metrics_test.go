@@ -1,12 +1,14 @@
 package server
 
 import (
+	"fmt"
 	"io"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"regexp"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -17,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/histogram"
+	"github.com/cairndb/cairn/node/auth"
 )
 
 // testReading returns a reading with a value for almost every series.
@@ -31,7 +34,9 @@ func testReading() *Reading {
 			{Service: "etcdserverpb.KV", Method: "Put", Kind: "unary", Started: 9, Ended: map[codes.Code]uint64{codes.OK: 7, codes.Unavailable: 2}},
 			{Service: "etcdserverpb.Watch", Method: "Watch", Kind: "bidi_stream", Started: 1},
 		},
+		Keyspaces: []KeyspaceCount{{Name: "default", Took: syncs.Totals(), Failed: 1}},
 		Member: &Member{
+			Groups: []Group{{Group: "orders", Attached: true, Copies: 6, Leaders: 2}}, GroupShards: map[string]uint32{"orders": 8},
 			Node: 1, Store: &clusterpb.StoreMetrics{Syncs: 3, Leaders: 4, LeadersResting: 2, LeasesLost: 6, SplitsSize: 8, SplitsHand: 1},
 			Load:   &metapb.NodeLoad{Replicas: 50000, CpuPermille: 250, PutMicros: 1500, LateMicros: 20},
 			Leader: true, LeaderChanges: 2, Syncs: syncs.Totals(), Commits: syncs.Totals(),
@@ -63,6 +68,7 @@ func TestMetrics(t *testing.T) {
 	for _, line := range []string{
 		`cairn_build_info{version="0.1.0"} 1`,
 		`cairn_node_serving 1`,
+		`cairn_keyspace_requests_failed_total{keyspace="default"} 1`, `cairn_shard_group_leaders{group="orders"} 2`, `cairn_shard_group_shards{group="orders"} 8`,
 		`grpc_server_handled_total{grpc_code="Unavailable",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"} 2`,
 		`grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"} 1`,
 		`cairn_ranges_led 4`, `cairn_ranges_led_resting 2`, `cairn_leases_lost_total 6`, `cairn_splits_total{cause="size"} 8`,
@@ -117,11 +123,41 @@ func TestMetricsFollowConventions(t *testing.T) {
 // TestMetricLabelsAreBounded: no label has a value for each range, since a node may have many thousands.
 func TestMetricLabelsAreBounded(t *testing.T) {
 	labels := regexp.MustCompile(`[{,]([a-z_]+)="`)
-	known := "version server_version grpc_type grpc_service grpc_method grpc_code server_id cause state result peer event le quantile"
+	known := "version server_version grpc_type grpc_service grpc_method grpc_code server_id cause state result peer event le quantile keyspace group"
 	for _, m := range labels.FindAllStringSubmatch(scrape(t, testReading), -1) {
 		if !strings.Contains(" "+known+" ", " "+m[1]+" ") {
 			t.Errorf("unknown label %s: if its number of values is bounded, add it to this test", m[1])
 		}
+	}
+}
+
+func TestSeriesOfKeyspacesAndGroupsAreBounded(t *testing.T) {
+	const many = 20 * MetricsKeyspaces
+	s, r := &Server{}, testReading()
+	var calls sync.WaitGroup
+	for i := range many {
+		r.Member.GroupShards[fmt.Sprint("group", i)] = 1
+		calls.Go(func() { s.keyspaceCounts.of(fmt.Sprint("keyspace", i)).record(time.Millisecond, nil) })
+	}
+	calls.Wait()
+	r.Keyspaces = s.KeyspaceCounts()
+	page := scrape(t, func() *Reading { return r })
+	for text, want := range map[string]int{
+		"\ncairn_keyspace_request_duration_seconds_count{":                             MetricsKeyspaces + 1,
+		"\ncairn_shard_group_shards{":                                                  MetricsKeyspaces,
+		fmt.Sprintf("_count{keyspace=%q} %d\n", otherKeyspaces, many-MetricsKeyspaces): 1,
+	} {
+		if got := strings.Count(page, text); got != want {
+			t.Errorf("got %q %d times, want %d", text, got, want)
+		}
+	}
+}
+
+func TestCountingByKeyspaceAllocatesNothing(t *testing.T) {
+	var counts keyspaceCounts
+	pass := &auth.Pass{Call: auth.Call{Method: &auth.Method{Needs: auth.Keys}}}
+	if n := testing.AllocsPerRun(100, func() { counts.record(pass, time.Millisecond, nil) }); n != 0 {
+		t.Errorf("got %v allocations, want 0", n)
 	}
 }
 

@@ -31,6 +31,7 @@ import (
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/ops"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -40,6 +41,7 @@ type Config struct {
 	Dial      membership.Dialer // connects to other nodes for the cluster status
 	Acceptor  Acceptor          // nil: all callers are insecure
 	Logger    *slog.Logger
+	Tracer    *tracing.Tracer // nil: calls are not traced
 	// Guard admits calls. Default: one that knows no users.
 	Guard *auth.Guard
 	// Bound maps listener ports to the keyspace of clients that name none.
@@ -99,6 +101,8 @@ type Server struct {
 	streams sync.WaitGroup // handlers of streams that have no natural end
 	ending  chan struct{}  // closed to end those streams
 	once    sync.Once
+
+	keyspaceCounts keyspaceCounts
 
 	watchStreams watchStreams
 	guards       guards

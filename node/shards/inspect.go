@@ -103,3 +103,36 @@ func (s *Shards) descriptorOf(c *localCopy) *metapb.RangeDescriptor {
 	}
 	return nil
 }
+
+// GroupCounts sums up this node's copies of a shard group, as of their latest readings.
+type GroupCounts struct {
+	Group                   string
+	Attached                bool // the storage is in this process, or its agent is connected
+	Copies, Leaders, Failed int
+	Bytes                   uint64
+	Rate                    float64 // requests per second
+}
+
+// Counts returns the counts of the groups for which this node has storage. It visits every copy, but does not call the storage.
+func (s *Shards) Counts() (out []GroupCounts) {
+	for i := range s.cfg.Groups {
+		g := &s.cfg.Groups[i]
+		a, remote := g.Storage.(*agent)
+		n := GroupCounts{Group: g.Name, Attached: !remote || a.session.Load() != nil}
+		for _, c := range s.ofGroup(g) {
+			if !s.store.Has(c.id) {
+				continue
+			}
+			st := s.inspectCopy(c, nil, "")
+			n.Copies, n.Bytes, n.Rate = n.Copies+1, n.Bytes+st.Bytes, n.Rate+st.Rate
+			if st.Serves && n.Attached {
+				n.Leaders++
+			}
+			if s.latestStatus(c.id).Failure != "" {
+				n.Failed++
+			}
+		}
+		out = append(out, n)
+	}
+	return out
+}

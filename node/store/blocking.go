@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -22,7 +23,10 @@ func (p pending) done(resp proto.Message, err error) { p <- outcome{resp, err} }
 
 // Propose appends an encoded command to the log of a range, and returns its response when it is applied. If ctx ends earlier, the command may still be
 // applied, and the error is a *base.Ambiguous. p.Change, if set, is the membership change that the command describes. The store takes ownership of p.Data.
-func (s *Store) Propose(ctx context.Context, p raftgroup.Proposal) (proto.Message, error) {
+func (s *Store) Propose(ctx context.Context, p raftgroup.Proposal) (_ proto.Message, err error) {
+	_, span := tracing.Start(ctx, "store.propose")
+	span.SetRange(p.Range)
+	defer func() { span.End(err) }()
 	wait := make(pending, 1)
 	s.Enqueue(p, s.deadline(ctx), wait.done)
 	select {
@@ -47,7 +51,10 @@ func (s *Store) Wait(ctx context.Context, start func(deadline base.Instant, done
 
 // AwaitRead returns when the local replica has applied everything that a linearizable read must see if it starts now.
 func (s *Store) AwaitRead(ctx context.Context, id base.RangeID) error {
+	_, span := tracing.Start(ctx, "store.read_index")
+	span.SetRange(id)
 	_, err := s.Wait(ctx, func(deadline base.Instant, done Done) { s.ReadIndex(id, deadline, done) })
+	span.End(err)
 	return err
 }
 

@@ -1,0 +1,23 @@
+package router
+
+import (
+	"strings"
+
+	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/tracing"
+)
+
+// startSpan starts the span of a request that another node has forwarded within a trace. endSpan must follow.
+func (s *servedStream) startSpan(q *rangepb.Request) {
+	_, span := s.r.cfg.Tracer.Serve(s.ctx, "store."+strings.ToLower(strings.TrimPrefix(q.Kind.String(), "REQUEST_KIND_")), q.Traceparent, "")
+	span.SetRange(base.RangeID(q.RangeId))
+	span.SetPeer(s.from)
+	s.spans.Store(q, span)
+}
+
+func (s *servedStream) endSpan(q *rangepb.Request, err error) {
+	if span, ok := s.spans.LoadAndDelete(q); ok {
+		span.(tracing.Span).End(err)
+	}
+}

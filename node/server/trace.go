@@ -1,0 +1,56 @@
+package server
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/cairndb/cairn/internal/histogram"
+	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/tracing"
+)
+
+// isTraced reports whether a unary call gets a span: if it has a trace header, or if traceDue.
+func (s *Server) isTraced(ctx context.Context, method string) bool {
+	if s.cfg.Tracer == nil {
+		return false
+	}
+	if firstHeader(ctx, tracing.ParentHeader) != "" {
+		return true
+	}
+	now := time.Now().Unix()
+	return s.traceDue(method) && s.counts.methods[method].tracedAt.Swap(now) != now
+}
+
+// traceDue reports whether the next call of a method is traced even without a header, which few clients send. One is in each second, except for health
+// checks and the methods of nodes: they are called all the time, and would outnumber the rest.
+func (s *Server) traceDue(method string) bool {
+	if s.cfg.Tracer == nil {
+		return false
+	}
+	methods, _ := s.methods() // Serve has checked the error
+	return methods[method].Needs&(auth.Node|auth.Public) == 0 && s.counts.methods[method].tracedAt.Load() != time.Now().Unix()
+}
+
+// answerTraced answers a call within a span, which becomes an exemplar of the method's latency.
+func (s *Server) answerTraced(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	start := time.Now()
+	ctx, span := s.cfg.Tracer.Serve(ctx, strings.TrimPrefix(info.FullMethod, "/"), firstHeader(ctx, tracing.ParentHeader), firstHeader(ctx, tracing.StateHeader))
+	if parent := span.Parent(); parent != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, tracing.ParentHeader, parent) // for the handler's calls to other nodes
+	}
+	resp, err := s.answer(ctx, req, info, handler)
+	span.End(err)
+	s.counts.methods[info.FullMethod].took.SetExemplar(histogram.Exemplar{At: start, Took: time.Since(start), TraceID: span.TraceID()})
+	return resp, err
+}
+
+func firstHeader(ctx context.Context, name string) string {
+	if values := metadata.ValueFromIncomingContext(ctx, name); len(values) > 0 {
+		return values[0]
+	}
+	return ""
+}
