@@ -48,7 +48,8 @@ func (r *Router) StartWrite(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, t
 		return nil
 	}
 	w.stream = r.stream(w.to.node)
-	if w.call, err = w.stream.start(w.to.id, rangepb.RequestKind_REQUEST_KIND_PROPOSE, data, timeout, wake); err != nil {
+	req := &rangepb.Request{RangeId: uint64(w.to.id), Kind: rangepb.RequestKind_REQUEST_KIND_PROPOSE, Body: data}
+	if w.call, err = w.stream.start(req, timeout, wake); err != nil {
 		return nil
 	}
 	return w

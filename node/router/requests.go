@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -87,12 +88,15 @@ func patience(kind rangepb.RequestKind) time.Duration {
 
 // call sends a request, waits for the response and decodes it into out. If the request certainly had no effect, or may be repeated, and the node does not
 // answer, it fails with a *base.NotLeader, so that it can be tried elsewhere.
-func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) error {
+func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) (err error) {
+	_, span := tracing.Start(ctx, "router.forward")
+	span.SetPeer(s.to)
+	defer func() { span.End(err) }()
 	timeout := base.RequestTimeout
 	if t, ok := ctx.Deadline(); ok {
 		timeout = max(0, time.Until(t))
 	}
-	c, err := s.start(id, kind, body, timeout, nil)
+	c, err := s.start(&rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body, Traceparent: span.Parent()}, timeout, nil)
 	if err != nil {
 		return err
 	}
@@ -100,19 +104,21 @@ func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.
 }
 
 // start is the first half of call. After an error, nothing was sent.
-func (s *requestStream) start(id base.RangeID, kind rangepb.RequestKind, body []byte, timeout time.Duration, wake func()) (*call, error) {
+func (s *requestStream) start(req *rangepb.Request, timeout time.Duration, wake func()) (*call, error) {
+	id := base.RangeID(req.RangeId)
 	if s.to == s.r.cfg.Node {
 		return nil, &base.NotLeader{Range: id} // the descriptor lists no other node, and this one has no replica
 	}
-	if len(body) > base.MaxFrameBytes {
-		return nil, status.Errorf(codes.InvalidArgument, "a request of %d bytes; nodes send each other at most %d", len(body), base.MaxFrameBytes)
+	if len(req.Body) > base.MaxFrameBytes {
+		return nil, status.Errorf(codes.InvalidArgument, "a request of %d bytes; nodes send each other at most %d", len(req.Body), base.MaxFrameBytes)
 	}
 	if !s.r.answers(s.to) {
 		s.r.ping(s.to)
 		return nil, &base.NotLeader{Range: id}
 	}
-	c := &call{rng: id, kind: kind, done: make(chan answer, 1), wake: wake}
-	return c, s.send(c, &rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body, TimeoutMicros: uint64(timeout.Microseconds())})
+	c := &call{rng: id, kind: req.Kind, done: make(chan answer, 1), wake: wake}
+	req.TimeoutMicros = uint64(timeout.Microseconds())
+	return c, s.send(c, req)
 }
 
 // finish is the second half of call. It does not block if c has its answer.

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -17,13 +16,11 @@ import (
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/front"
 	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/tracing"
 )
 
 // This file answers the most common calls without a goroutine (RFC 15). It completes only those that succeed at the first attempt, and has no rules
 // of its own: everything else continues in the code of admission.go and kv.go.
-
-// traceHeader marks a call that is traced. Only the interceptor records spans.
-const traceHeader = "traceparent"
 
 // errMustWait reports that a call cannot be admitted without waiting. Nothing was counted or recorded.
 var errMustWait = errors.New("the call must wait")
@@ -88,7 +85,7 @@ func (m *directMethod) start(call front.Call) (front.Pending, error) {
 // admit is Server.authorize without waiting.
 func (d *directCall) admit() (err error) {
 	s, n := d.m.s, d.m.s.cfg.node()
-	traced := len(metadata.ValueFromIncomingContext(d.Context, traceHeader)) > 0
+	traced := firstHeader(d.Context, tracing.ParentHeader) != "" || s.traceDue(d.m.info.FullMethod)
 	if traced || !isSimple(d.req) || n == nil || n.Members.MayServe() != nil || !s.calls.begin() {
 		return errMustWait
 	}
@@ -229,6 +226,7 @@ func (d *directCall) withHeader(resp proto.Message) proto.Message {
 }
 
 func (d *directCall) end(err error) {
+	d.m.s.keyspaceCounts.record(d.pass, time.Since(d.counted.start), err)
 	d.pass.End(err)
 	d.m.s.calls.end()
 	d.counted.end(err)

@@ -16,6 +16,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/tracing"
 )
 
 // TestWhichCallsAreDirect: direct or not, a call gets the same answer as from grpc-go, and is counted once.
@@ -34,7 +35,7 @@ func TestWhichCallsAreDirect(t *testing.T) {
 		"named keyspace":   {req: put, md: []string{base.KeyspaceHeader, "shards"}, direct: true},
 		"writing txn":      {req: txnOf(&pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}), direct: true},
 		"reading txn":      {req: txnOf(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: get}}), direct: true},
-		"traced":           {req: put, md: []string{traceHeader, "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}},
+		"traced":           {req: put, md: []string{tracing.ParentHeader, "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}},
 		"lease":            {req: leased},
 		"scan":             {req: scan},
 		"txn with a scan":  {req: txnOf(&pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: scan}})},

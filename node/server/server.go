@@ -33,6 +33,7 @@ import (
 	"github.com/cairndb/cairn/node/front"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/ops"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -42,6 +43,7 @@ type Config struct {
 	Dial      membership.Dialer // connects to other nodes for the cluster status
 	Acceptor  Acceptor          // nil: all callers are insecure
 	Logger    *slog.Logger
+	Tracer    *tracing.Tracer // nil: calls are not traced
 	// Guard admits calls. Default: one that knows no users.
 	Guard *auth.Guard
 	// Bound maps listener ports to the keyspace of clients that name none.
@@ -104,6 +106,8 @@ type Server struct {
 	streams sync.WaitGroup // handlers of streams that have no natural end
 	ending  chan struct{}  // closed to end those streams
 	once    sync.Once
+
+	keyspaceCounts keyspaceCounts
 
 	watchStreams watchStreams
 	guards       guards
@@ -200,6 +204,7 @@ func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTP
 	err = s.AlsoHTTP(func(conn *grpc.ClientConn) (http.Handler, error) {
 		h, err = NewHTTPHandler(HTTPConfig{
 			Conn: conn, Version: EtcdVersion, Live: live, Metrics: metrics, Authorize: s.authorizeHTTP, Logger: s.cfg.Logger,
+			Address:   func() string { return s.cfg.Identity().Address },
 			Member:    func() bool { return s.cfg.Identity().ClusterID != 0 },
 			HasLeader: func() bool { return s.cfg.hasLeader(base.KeyspaceDefault, nil) },
 			Alarms: func() []*pb.AlarmMember {
