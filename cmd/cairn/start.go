@@ -24,6 +24,7 @@ import (
 	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/shards"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/raftgroup/support"
 )
@@ -42,6 +43,7 @@ type startFlags struct {
 	expect                   int
 	replaceLost              bool
 	unsafeTesting            bool
+	grpcGo                   bool
 	listenKeyspace           map[string]string
 	splitBytes               int64
 	splitQPS                 float64
@@ -51,7 +53,7 @@ type startFlags struct {
 	supportDuration          time.Duration
 	watchProgress            time.Duration
 	logLevel, logFormat      string
-	pprof                    string
+	pprof, otlpEndpoint      string
 	postgres                 string
 	security                 trust.Options
 	configFiles              []string
@@ -174,12 +176,14 @@ func (f *startFlags) register(c *cobra.Command) {
 	fs.Int64Var(&f.quota, "quota-backend-bytes", 0, "raise the alarm NOSPACE, which blocks writes that add data, when the store exceeds `BYTES`; 0: never")
 	fs.StringVar(&f.compactMode, "auto-compaction-mode", "periodic", "`MODE` of automatic compaction: periodic or revision")
 	fs.StringVar(&f.compactKeep, "auto-compaction-retention", "0", "history to keep: `N` hours or a duration such as 30m; with mode revision, a number of revisions; 0: everything")
+	fs.BoolVar(&f.grpcGo, "grpc-go", false, "serve gRPC with the library grpc-go, which needs more CPU per call; for a client that fails with Cairn's own server")
 	fs.BoolVar(&f.unsafeTesting, "unsafe-testing", false, "for tests only: allow anyone who can reach this node to inject disk and clock faults")
 	fs.DurationVar(&f.supportInterval, "support-interval", support.SupportInterval, "interval at which this node renews its support from other nodes, on which its leases depend")
 	fs.DurationVar(&f.supportDuration, "support-duration", support.SupportDuration, "how long that support lasts, and about how long a failover takes; at least twice the interval, at most "+support.SupportMaxDuration.String())
 	fs.DurationVar(&f.watchProgress, "watch-progress-notify-interval", watchhub.WatchProgressInterval, "interval of progress notifications on idle watches that requested them; at least "+node.WatchProgressLeast.String())
 	fs.StringVar(&f.logLevel, "log-level", "info", "log `LEVEL`: debug, info, warn or error")
 	fs.StringVar(&f.logFormat, "log-format", "text", "log `FORMAT`: text or json")
+	fs.StringVar(&f.otlpEndpoint, "otlp-endpoint", "", "send traces to the OpenTelemetry collector at `URL` (default: $OTEL_EXPORTER_OTLP_ENDPOINT)")
 	fs.StringVar(&f.pprof, "pprof", "", "serve Go profiles on `HOST:PORT`")
 	completeValues(c, "log-level", "debug", "info", "warn", "error")
 	completeValues(c, "log-format", "text", "json")
@@ -214,8 +218,9 @@ func (f *startFlags) config(e env) (node.Config, error) {
 		StoreDir: f.store, Name: f.name, Listen: f.listen, Advertise: f.advertise, Join: f.join, BootstrapExpect: f.expect,
 		ReplaceLost: f.replaceLost, ListenKeyspace: f.listenKeyspace, SplitBytes: f.splitBytes, SplitQPS: f.splitQPS, QuotaBytes: max(f.quota, 0),
 		WatchProgressInterval: f.watchProgress, SupportInterval: f.supportInterval, SupportDuration: f.supportDuration, Retention: keep,
-		Locality: locality, Attributes: f.attributes, Shards: agents, Receivers: files, UnsafeTesting: f.unsafeTesting, Version: version, Logger: logger,
+		Locality: locality, Attributes: f.attributes, Shards: agents, Receivers: files, UnsafeTesting: f.unsafeTesting, GRPCGo: f.grpcGo, Version: version, Logger: logger,
 	}
+	cfg.Tracing = tracing.FromEnvironment(e.getenv, f.otlpEndpoint)
 	cfg.Security = f.security
 	cfg.Security.Token = e.getenv(tokenEnv)
 	cfg.EnsureDefaults()

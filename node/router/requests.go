@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -43,6 +44,14 @@ type call struct {
 	rng  base.RangeID
 	sent bool // guarded by requestStream.mu
 	done chan answer
+	wake func() // called when done has the answer; may be nil
+}
+
+func (c *call) answer(a answer) {
+	c.done <- a
+	if c.wake != nil {
+		c.wake()
+	}
 }
 
 type answer struct {
@@ -79,26 +88,42 @@ func patience(kind rangepb.RequestKind) time.Duration {
 
 // call sends a request, waits for the response and decodes it into out. If the request certainly had no effect, or may be repeated, and the node does not
 // answer, it fails with a *base.NotLeader, so that it can be tried elsewhere.
-func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) error {
-	if s.to == s.r.cfg.Node {
-		return &base.NotLeader{Range: id} // the descriptor lists no other node, and this one has no replica
-	}
-	if len(body) > base.MaxFrameBytes {
-		return status.Errorf(codes.InvalidArgument, "a request of %d bytes; nodes send each other at most %d", len(body), base.MaxFrameBytes)
-	}
-	if !s.r.answers(s.to) {
-		s.r.ping(s.to)
-		return &base.NotLeader{Range: id}
-	}
+func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) (err error) {
+	_, span := tracing.Start(ctx, "router.forward")
+	span.SetPeer(s.to)
+	defer func() { span.End(err) }()
 	timeout := base.RequestTimeout
 	if t, ok := ctx.Deadline(); ok {
 		timeout = max(0, time.Until(t))
 	}
-	c := &call{rng: id, kind: kind, done: make(chan answer, 1)}
-	if err := s.send(c, &rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body, TimeoutMicros: uint64(timeout.Microseconds())}); err != nil {
+	c, err := s.start(&rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body, Traceparent: span.Parent()}, timeout, nil)
+	if err != nil {
 		return err
 	}
-	a := s.await(ctx, c)
+	return s.finish(ctx, c, out)
+}
+
+// start is the first half of call. After an error, nothing was sent.
+func (s *requestStream) start(req *rangepb.Request, timeout time.Duration, wake func()) (*call, error) {
+	id := base.RangeID(req.RangeId)
+	if s.to == s.r.cfg.Node {
+		return nil, &base.NotLeader{Range: id} // the descriptor lists no other node, and this one has no replica
+	}
+	if len(req.Body) > base.MaxFrameBytes {
+		return nil, status.Errorf(codes.InvalidArgument, "a request of %d bytes; nodes send each other at most %d", len(req.Body), base.MaxFrameBytes)
+	}
+	if !s.r.answers(s.to) {
+		s.r.ping(s.to)
+		return nil, &base.NotLeader{Range: id}
+	}
+	c := &call{rng: id, kind: req.Kind, done: make(chan answer, 1), wake: wake}
+	req.TimeoutMicros = uint64(timeout.Microseconds())
+	return c, s.send(c, req)
+}
+
+// finish is the second half of call. It does not block if c has its answer.
+func (s *requestStream) finish(ctx context.Context, c *call, out proto.Message) error {
+	a, id := s.await(ctx, c), c.rng
 	if a.resp.GetTerm() > 0 && !s.r.store.Has(id) {
 		s.r.routes.term(id, a.resp.Term)
 	}
@@ -110,8 +135,7 @@ func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.
 			a.err = &base.Ambiguous{Cause: fmt.Errorf("answer of %s: %w", s.to, err)}
 		}
 	}
-	var ambiguous *base.Ambiguous
-	if repeatable(kind) && errors.As(a.err, &ambiguous) && ctx.Err() == nil {
+	if _, ambiguous := errors.AsType[*base.Ambiguous](a.err); ambiguous && repeatable(c.kind) && ctx.Err() == nil {
 		return &base.NotLeader{Range: id}
 	}
 	return a.err
@@ -125,6 +149,9 @@ func (s *requestStream) post(id base.RangeID, kind rangepb.RequestKind, body []b
 
 // await waits for the response, and pings the node meanwhile.
 func (s *requestStream) await(ctx context.Context, c *call) answer {
+	if len(c.done) > 0 {
+		return <-c.done
+	}
 	tick := time.NewTicker(pingInterval)
 	defer tick.Stop()
 	for {
@@ -306,7 +333,7 @@ func (s *requestStream) receive(stream transport.Stream) ending {
 		s.r.answered(s.to)
 		for _, resp := range f.Responses {
 			if c := s.answered(resp.Id); c != nil {
-				c.done <- answer{resp: resp}
+				c.answer(answer{resp: resp})
 			}
 		}
 		if f.Closing {
@@ -335,9 +362,9 @@ func (s *requestStream) end(how ending) {
 	s.mu.Unlock()
 	for _, c := range calls {
 		if !c.sent || how.stopped && c.id > how.last {
-			c.done <- answer{err: &base.NotLeader{Range: c.rng}}
+			c.answer(answer{err: &base.NotLeader{Range: c.rng}})
 		} else {
-			c.done <- answer{err: &base.Ambiguous{Cause: fmt.Errorf("%s: %w", s.to, how.cause)}}
+			c.answer(answer{err: &base.Ambiguous{Cause: fmt.Errorf("%s: %w", s.to, how.cause)}})
 		}
 	}
 }

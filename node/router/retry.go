@@ -9,6 +9,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/tracing"
 )
 
 // request is a request on its way. route.Request decides where it goes; next looks ranges up and waits.
@@ -44,14 +45,22 @@ func (r *Router) next(ctx context.Context, q *request) (target, error) {
 		if q.err = err; err != nil {
 			continue
 		}
-		id := base.RangeID(d.RangeId)
-		local := r.localReplica(id)
-		node := q.Node(d, local)
-		if node != local.Node || local.Has {
-			return target{d, id, node}, nil
+		to, err := r.choose(q, d)
+		if q.err = err; err == nil {
+			return to, nil
 		}
-		q.err = r.Absent(id)
 	}
+}
+
+// choose returns the node of a range to which a request goes.
+func (r *Router) choose(q *request, d *metapb.RangeDescriptor) (target, error) {
+	id := base.RangeID(d.RangeId)
+	local := r.localReplica(id)
+	node := q.Node(d, local)
+	if node == local.Node && !local.Has {
+		return target{}, r.Absent(id)
+	}
+	return target{d, id, node}, nil
 }
 
 // afterFailure pauses as meta/route decides, until a leader or a descriptor changes here. It returns the error that ends the request. It gives up early,
@@ -84,7 +93,9 @@ func (r *Router) afterFailure(ctx context.Context, q *request) error {
 		}
 		next.Wait = min(next.Wait, q.refuseAt.Sub(now))
 	}
+	_, span := tracing.Start(ctx, "router.backoff")
 	r.pause(ctx, next.Wait, q.changed)
+	span.End(err)
 	switch {
 	case r.ctx.Err() != nil:
 		return base.ErrStopped

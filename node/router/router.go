@@ -22,6 +22,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
@@ -31,7 +32,8 @@ type Config struct {
 	Node base.NodeID
 	// CreatedMicros is the creation time of the cluster, the origin of the revisions of sharded keyspaces.
 	CreatedMicros int64
-	UnixMicros    func() int64 // wall clock; nil: that of the machine
+	UnixMicros    func() int64    // wall clock; nil: that of the machine
+	Tracer        *tracing.Tracer // nil: forwarded requests get no spans
 	Logger        *slog.Logger
 }
 
@@ -154,6 +156,15 @@ func (r *Router) SinceCreation() int64 { return r.cfg.UnixMicros() - r.cfg.Creat
 
 // Write brings a command to the leader of the range that holds key, and returns its response when it is applied there.
 func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (proto.Message, error) {
+	data, err := r.encode(cmd)
+	if err != nil {
+		return nil, err
+	}
+	return r.write(ctx, newRequest(ks, key), cmd, data)
+}
+
+// encode completes a command, and returns it as it enters the log.
+func (r *Router) encode(cmd *kvpb.Command) ([]byte, error) {
 	if cmd.Body == nil {
 		return nil, refusedCommand(errors.New("it is empty")) // in the log, it would stop every replica
 	}
@@ -161,11 +172,14 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 		cmd.NowMicros = r.SinceCreation()
 	}
 	cmd.DeleteBytes = apply.DeleteBytes
-	data, err := proto.Marshal(cmd)
-	if err != nil {
-		return nil, err
-	}
-	for q := newRequest(ks, key); ; {
+	return proto.Marshal(cmd)
+}
+
+// write tries an encoded command until it succeeds or cannot be repeated.
+func (r *Router) write(ctx context.Context, q *request, cmd *kvpb.Command, data []byte) (proto.Message, error) {
+	ctx, span := tracing.Start(ctx, "router.write")
+	defer span.End(nil)
+	for {
 		to, err := r.next(ctx, q) // finds the range, or waits for a leader after a failure
 		if err != nil {
 			return nil, err
@@ -216,6 +230,8 @@ func (r *Router) ReadTxn(ctx context.Context, ks base.KeyspaceID, req *pb.TxnReq
 
 // read serves a linearizable read from the local replica, or from another node if there is none.
 func (r *Router) read(ctx context.Context, ks base.KeyspaceID, key []byte, req, out proto.Message) error {
+	ctx, span := tracing.Start(ctx, "router.read")
+	defer span.End(nil)
 	return r.each(ctx, ks, key, func(to target) error { return r.readAt(ctx, r.preferLocal(to), req, out) })
 }
 

@@ -12,7 +12,6 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
-	"google.golang.org/grpc/tap"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -20,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/rest"
 )
 
 // This file puts the node's auth.Guard in front of every call, every message of a stream, and every HTTP request.
@@ -39,21 +39,21 @@ func (s *Server) declareMethods() (map[string]*auth.Method, error) {
 }
 
 // receive runs before gRPC reads the request of a call. The calls of the HTTP handler were counted as HTTP requests.
-func (s *Server) receive(ctx context.Context, info *tap.Info) (context.Context, error) {
+func (s *Server) receive(ctx context.Context, fullMethod string) error {
 	who := callerOf(ctx)
 	if who.Kind == caller.Node || isGateway(ctx) {
-		return ctx, nil
+		return nil
 	}
 	methods, _ := s.methods() // Serve has checked the error
-	method := methods[info.FullMethodName]
+	method := methods[fullMethod]
 	if method == nil {
-		return ctx, nil // gRPC refuses it without reading
+		return nil // gRPC refuses it without reading
 	}
 	done, err := s.cfg.Guard.Receive(&auth.Call{Method: method, Caller: who, Token: tokenOf(ctx)})
 	if done != nil {
 		context.AfterFunc(ctx, done)
 	}
-	return ctx, failed(ctx, method.Name, err)
+	return failed(ctx, method.Name, err)
 }
 
 // screen describes a call, and refuses it if its kind of caller can never be permitted.
@@ -88,10 +88,14 @@ func (s *Server) authorize(ctx context.Context, method string, req any) (context
 	if err != nil {
 		return nil, nil, err
 	}
-	return context.WithValue(caller.NewContext(ctx, c.Caller), passKey{}, pass), pass, nil
+	return withPass(ctx, pass), pass, nil
 }
 
 type passKey struct{}
+
+func withPass(ctx context.Context, pass *auth.Pass) context.Context {
+	return context.WithValue(caller.NewContext(ctx, pass.Caller), passKey{}, pass)
+}
 
 // passOf returns the pass of a call, or nil before it is admitted.
 func passOf(ctx context.Context) *auth.Pass {
@@ -235,8 +239,8 @@ func isGateway(ctx context.Context) bool {
 	return ok && p.Addr.Network() == gatewayNetwork
 }
 
-// authorizeHTTP lets next answer the requests that have a permission. For the JSON gateway, the call that a request becomes is checked; only callers
-// without any credentials are refused here, before their request is parsed.
+// authorizeHTTP lets next answer the requests that have a permission. For the JSON gateway and the REST API, the call that a request becomes is checked; only
+// callers without any credentials are refused here, before their request is parsed.
 func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.Handler) http.Handler {
 	method := &auth.Method{Name: route, Needs: needs, Etcd: route == gatewayRoute}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -245,11 +249,15 @@ func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.H
 		if done != nil {
 			defer done()
 		}
-		if err == nil && !method.Etcd {
+		if err == nil && !method.Etcd && route != rest.Prefix {
 			var pass *auth.Pass
 			if pass, err = s.cfg.Guard.Admit(r.Context(), c); err == nil {
 				defer pass.End(nil)
 			}
+		}
+		if err != nil && route == rest.Prefix {
+			rest.WriteError(w, ToStatus(err))
+			return
 		}
 		if err != nil {
 			st := status.Convert(ToStatus(err))
