@@ -195,7 +195,8 @@ func TestDrainAndDecommissionUnderLoad(t *testing.T) {
 func TestOperationsRefused(t *testing.T) {
 	c := startCluster(t, 4)
 	at := c.procs[1]
-	// What is refused depends on where replicas are: for a while nothing has moved.
+	// What is refused depends on where replicas are. Wait for the moves that have started, and allow no others.
+	c.want(at, "policy", "set", "balance=off")
 	last, since := "", time.Now()
 	c.eventually(60*time.Second, func() error {
 		s, err := c.status(at)
