@@ -94,8 +94,8 @@ govulncheck: ## search the dependencies for known vulnerabilities (needs access 
 	tools/govulncheck.sh
 
 .PHONY: bench
-bench: ## compare with etcd (10 minutes; see bench/README.md)
-	cd bench && go run ./cmd/bench
+bench: ## compare with etcd 3.6 and 3.7, with few and many keys (35 minutes; see bench/README.md)
+	cd bench && go run ./cmd/bench $(BENCH_FLAGS)
 
 .PHONY: bench-shardmap
 bench-shardmap: ## routing map: 100,000 shards, 1,000 clients, and the death of a node with 1,000 leaders

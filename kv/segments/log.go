@@ -243,12 +243,23 @@ func (l *Log) begin(n uint64) error {
 		return err
 	}
 	l.active = activeSegment{header: h, file: f, end: headerLen, size: int(size)}
-	b := l.cfg.Engine.NewBatch()
-	defer b.Close()
-	if err := (bounds{l.first.Load(), n}).write(b); err != nil {
+	wait, err := l.commitBounds()
+	if err != nil {
 		return err
 	}
-	return b.CommitNoSync()
+	return wait()
+}
+
+// commitBounds stores which segments must exist. The caller holds l.writing.
+func (l *Log) commitBounds() (wait func() error, err error) {
+	b := l.cfg.Engine.NewBatch()
+	if err = (bounds{l.first.Load(), l.active.number}).write(b); err == nil {
+		wait, err = b.CommitSync()
+	}
+	if err != nil {
+		b.Close()
+	}
+	return wait, err
 }
 
 // ErrReleased is returned by Read for a record whose segment was released.
@@ -314,13 +325,7 @@ func (l *Log) advance() (n uint64, wait func() error, err error) {
 		return 0, nil, l.err
 	}
 	n = l.first.Add(1) - 1
-	b := l.cfg.Engine.NewBatch()
-	if err = (bounds{n + 1, l.active.number}).write(b); err == nil {
-		wait, err = b.CommitSync()
-	}
-	if err != nil {
-		b.Close()
-	}
+	wait, err = l.commitBounds()
 	return n, wait, err
 }
 

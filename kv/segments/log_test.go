@@ -112,7 +112,6 @@ func filled(t *testing.T) (*engine.Mem, *Log, []Ref) {
 		refs = append(refs, l.Append(fmt.Append(nil, "record ", n), nil))
 		must(t, l.Sync(refs[n].End()))
 	}
-	eng.SyncTo(eng.Unsynced())
 	return eng, l, refs
 }
 
