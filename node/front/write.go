@@ -35,7 +35,7 @@ func (c *conn) write(wire net.Conn) {
 	}
 	// Errors mean that the socket is closed.
 	_ = c.socket.SetDeadline(time.Now().Add(lingerTimeout))
-	if half, ok := c.socket.(interface{ CloseWrite() error }); ok {
+	if half, ok := wire.(interface{ CloseWrite() error }); ok {
 		_ = half.CloseWrite()
 	}
 }

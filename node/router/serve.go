@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -188,8 +187,7 @@ func (s *servedStream) serve(q *rangepb.Request) {
 			done(nil, err)
 			return
 		}
-		// Clone the command, because the log entry would keep the memory of the whole frame alive.
-		r.store.Enqueue(raftgroup.Proposal{Range: id, Data: slices.Clone(q.Body)}, until, done)
+		r.store.Enqueue(raftgroup.Proposal{Range: id, Data: q.Body}, until, done) // decoding has copied it out of the frame
 	case rangepb.RequestKind_REQUEST_KIND_READ:
 		s.read(id, timeout, q, &pb.RangeRequest{}, &pb.RangeResponse{})
 	case rangepb.RequestKind_REQUEST_KIND_READ_TXN:
@@ -219,8 +217,7 @@ func (s *servedStream) respond(q *rangepb.Request, m proto.Message, err error) {
 	if err == nil {
 		resp.Body, err = proto.Marshal(m)
 	}
-	var moved *base.RangeMoved
-	if errors.As(err, &moved) {
+	if moved, ok := errors.AsType[*base.RangeMoved](err); ok {
 		err = &base.RangeMoved{Range: moved.Range, Descriptors: s.r.routes.withNeighbours(moved.Descriptors), Absent: moved.Absent}
 	}
 	if err != nil {

@@ -224,10 +224,11 @@ func forwardingCaller() []grpc.DialOption {
 }
 
 // callerBehind returns the caller of a call's connection, or that of the HTTP request for which it is made.
-func callerBehind(ctx context.Context) (c caller.Caller) {
+func callerBehind(ctx context.Context) caller.Caller {
 	if !isGateway(ctx) {
 		return callerOf(ctx)
 	}
+	var c caller.Caller // allocated, so not before
 	if raw := metadata.ValueFromIncomingContext(ctx, gatewayCallerHeader); len(raw) != 1 || json.Unmarshal([]byte(raw[0]), &c) != nil {
 		return caller.Caller{}
 	}

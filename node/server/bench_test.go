@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"flag"
 	"sync"
 	"testing"
 	"time"
@@ -17,12 +18,14 @@ import (
 	"github.com/cairndb/cairn/node/router"
 )
 
+var grpcGo = flag.Bool("grpc-go", false, "run the benchmarks with Config.GRPCGo")
+
 // BenchmarkPut measures gRPC and this package: small puts of many clients over a few connections, to a node that responds at once.
 func BenchmarkPut(b *testing.B) {
 	const conns, clients = 8, 256
 	n := newFakeNode()
 	l := listen(b)
-	s, err := NewServer(Config{Bootstrap: n})
+	s, err := NewServer(Config{Bootstrap: n, GRPCGo: *grpcGo})
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -51,6 +54,7 @@ func BenchmarkPut(b *testing.B) {
 	}
 	b.ReportAllocs()
 	b.ResetTimer()
+	before := cpuTime(b)
 	var wg sync.WaitGroup
 	for c := range clients {
 		wg.Go(func() {
@@ -64,6 +68,7 @@ func BenchmarkPut(b *testing.B) {
 		})
 	}
 	wg.Wait()
+	b.ReportMetric(float64(cpuTime(b)-before)/float64(b.N), "cpu-ns/op") // including the clients
 }
 
 // instantRouter responds to puts and records nothing.

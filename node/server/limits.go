@@ -4,7 +4,7 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// serverBufferBytes is the size of a connection's read and write buffer. In BenchmarkPut of node/server, with 256 clients on 8 connections and two
+	// serverBufferBytes is the size of a connection's read and write buffer in grpc-go. In BenchmarkPut of node/server, with 256 clients on 8 connections and two
 	// cores, 128 KiB was 4 % faster than gRPC's 32 KiB. 64 KiB is a compromise with memory usage.
 	serverBufferBytes = 64 << 10
 	// serverStreams limits the concurrent streams of a connection. etcd has no limit.
