@@ -1,6 +1,7 @@
 package rest
 
 import (
+	"bytes"
 	"cmp"
 	"encoding/json"
 	"net/http"
@@ -57,6 +58,7 @@ func WriteError(w http.ResponseWriter, err error) {
 
 func writeError(w http.ResponseWriter, httpStatus int, err error) {
 	w.Header().Set("Content-Type", "application/json")
+	w.Header().Set("X-Content-Type-Options", "nosniff")
 	if httpStatus == http.StatusTooManyRequests {
 		w.Header().Set("Retry-After", "1")
 	}
@@ -73,6 +75,9 @@ func encodeError(err error) []byte {
 			f.Message = strings.TrimSuffix(f.Message, ": "+f.Next)
 		}
 	}
-	body, _ := json.Marshal(f) // plain data
-	return body
+	var body bytes.Buffer
+	encoder := json.NewEncoder(&body)
+	encoder.SetEscapeHTML(false) // commands contain &&
+	_ = encoder.Encode(f)        // plain data
+	return bytes.TrimSpace(body.Bytes())
 }

@@ -192,5 +192,7 @@ func encode(m proto.Message) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	return json.Marshal(json.RawMessage(raw)) // removes the spaces that protojson adds at random, and escapes markup
+	var line bytes.Buffer
+	err = json.Compact(&line, raw) // protojson adds spaces at random
+	return line.Bytes(), err
 }

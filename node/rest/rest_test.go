@@ -127,9 +127,9 @@ func TestDecode(t *testing.T) {
 
 func TestErrorsHaveANextStep(t *testing.T) {
 	for err, want := range map[error]string{
-		Error(codes.FailedPrecondition, "n3 is alive", "stop it"): `{"code":"FAILED_PRECONDITION","message":"n3 is alive","next":"stop it"}`,
-		Error(codes.Aborted, "<b> has changed", ""):               `{"code":"ABORTED","message":"\u003cb\u003e has changed","next":"` + nextSteps[codes.Aborted] + `"}`,
-		status.Error(codes.Unavailable, "timed out"):              `{"code":"UNAVAILABLE","message":"timed out","next":"` + unknownOutcome + `"}`,
+		Error(codes.FailedPrecondition, "n3 is alive", "a && b"): `{"code":"FAILED_PRECONDITION","message":"n3 is alive","next":"a && b"}`,
+		Error(codes.Aborted, "n3 has changed", ""):               `{"code":"ABORTED","message":"n3 has changed","next":"` + nextSteps[codes.Aborted] + `"}`,
+		status.Error(codes.Unavailable, "timed out"):             `{"code":"UNAVAILABLE","message":"timed out","next":"` + unknownOutcome + `"}`,
 	} {
 		if got := string(encodeError(err)); got != want {
 			t.Errorf("got %s, want %s", got, want)

@@ -36,7 +36,7 @@ const (
 	httpIdleTimeout   = 3 * time.Minute
 	// scrapesInFlight limits concurrent scrapes of the metrics: two Prometheus servers, and some manual requests.
 	scrapesInFlight = 4
-	// MetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series, as many as all others of a node.
+	// MetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series, twice as many as all others of a node.
 	MetricsKeyspaces = 50
 	// maxListedShards and maxListedEvents keep a response at a few MB, even with long error texts.
 	maxListedShards = 2000
