@@ -960,7 +960,8 @@ func (x *WatchOperationResponse) GetOperation() *metapb.Operation {
 
 type GetPolicyRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Keyspace      string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
+	Keyspace      string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`  // empty: the policy of the cluster
+	Shard         *uint32                `protobuf:"varint,2,opt,name=shard,proto3,oneof" json:"shard,omitempty"` // return the placement of this shard of the group `keyspace`, with the generation of the group's record
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1000,6 +1001,13 @@ func (x *GetPolicyRequest) GetKeyspace() string {
 		return x.Keyspace
 	}
 	return ""
+}
+
+func (x *GetPolicyRequest) GetShard() uint32 {
+	if x != nil && x.Shard != nil {
+		return *x.Shard
+	}
+	return 0
 }
 
 type GetPolicyResponse struct {
@@ -1059,6 +1067,7 @@ type SetPolicyRequest struct {
 	Keyspace      string                 `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"` // empty: the policy of the cluster
 	Policy        *metapb.PolicyRecord   `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`     // with the generation of the record that it replaces
 	DryRun        bool                   `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	Shard         *uint32                `protobuf:"varint,4,opt,name=shard,proto3,oneof" json:"shard,omitempty"` // set the placement of this shard of the group `keyspace`; an empty placement removes it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1112,6 +1121,13 @@ func (x *SetPolicyRequest) GetDryRun() bool {
 		return x.DryRun
 	}
 	return false
+}
+
+func (x *SetPolicyRequest) GetShard() uint32 {
+	if x != nil && x.Shard != nil {
+		return *x.Shard
+	}
+	return 0
 }
 
 type SetPolicyResponse struct {
@@ -1358,6 +1374,7 @@ func (x *StopFinding) GetNext() string {
 type ExplainRangeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	FromNode      uint64                 `protobuf:"varint,2,opt,name=from_node,json=fromNode,proto3" json:"from_node,omitempty"` // the sieve seeks a place for the voter on this node; 0: for the one that the planner would move first
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1395,6 +1412,13 @@ func (*ExplainRangeRequest) Descriptor() ([]byte, []int) {
 func (x *ExplainRangeRequest) GetRangeId() uint64 {
 	if x != nil {
 		return x.RangeId
+	}
+	return 0
+}
+
+func (x *ExplainRangeRequest) GetFromNode() uint64 {
+	if x != nil {
+		return x.FromNode
 	}
 	return 0
 }
@@ -4762,7 +4786,7 @@ var File_api_clusterpb_cluster_proto protoreflect.FileDescriptor
 
 const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\"(\n" +
+	"\x1bapi/clusterpb/cluster.proto\x12\x10cairn.cluster.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x1aapi/clusterpb/config.proto\x1a\x1capi/clusterpb/diagnose.proto\x1a\x19api/clusterpb/shard.proto\x1a\x15api/metapb/meta.proto\x1a\x18api/metapb/rollout.proto\"(\n" +
 	"\x10ListNodesRequest\x12\x14\n" +
 	"\x05local\x18\x01 \x01(\bR\x05local\"~\n" +
 	"\x11ListNodesResponse\x120\n" +
@@ -4803,16 +4827,20 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x15WatchOperationRequest\x12\x13\n" +
 	"\x05op_id\x18\x01 \x01(\x04R\x04opId\"P\n" +
 	"\x16WatchOperationResponse\x126\n" +
-	"\toperation\x18\x01 \x01(\v2\x18.cairn.meta.v1.OperationR\toperation\".\n" +
+	"\toperation\x18\x01 \x01(\v2\x18.cairn.meta.v1.OperationR\toperation\"S\n" +
 	"\x10GetPolicyRequest\x12\x1a\n" +
-	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\"\x83\x01\n" +
+	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x19\n" +
+	"\x05shard\x18\x02 \x01(\rH\x00R\x05shard\x88\x01\x01B\b\n" +
+	"\x06_shard\"\x83\x01\n" +
 	"\x11GetPolicyResponse\x123\n" +
 	"\x06stored\x18\x01 \x01(\v2\x1b.cairn.meta.v1.PolicyRecordR\x06stored\x129\n" +
-	"\teffective\x18\x02 \x01(\v2\x1b.cairn.meta.v1.PolicyRecordR\teffective\"|\n" +
+	"\teffective\x18\x02 \x01(\v2\x1b.cairn.meta.v1.PolicyRecordR\teffective\"\xa1\x01\n" +
 	"\x10SetPolicyRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x123\n" +
 	"\x06policy\x18\x02 \x01(\v2\x1b.cairn.meta.v1.PolicyRecordR\x06policy\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"d\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12\x19\n" +
+	"\x05shard\x18\x04 \x01(\rH\x00R\x05shard\x88\x01\x01B\b\n" +
+	"\x06_shard\"d\n" +
 	"\x11SetPolicyResponse\x123\n" +
 	"\x06policy\x18\x01 \x01(\v2\x1b.cairn.meta.v1.PolicyRecordR\x06policy\x12\x1a\n" +
 	"\bwarnings\x18\x02 \x03(\tR\bwarnings\"O\n" +
@@ -4830,9 +4858,10 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12\x12\n" +
 	"\x04what\x18\x03 \x01(\tR\x04what\x12\x12\n" +
-	"\x04next\x18\x04 \x01(\tR\x04next\"0\n" +
+	"\x04next\x18\x04 \x01(\tR\x04next\"M\n" +
 	"\x13ExplainRangeRequest\x12\x19\n" +
-	"\brange_id\x18\x01 \x01(\x04R\arangeId\"r\n" +
+	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1b\n" +
+	"\tfrom_node\x18\x02 \x01(\x04R\bfromNode\"r\n" +
 	"\x14ExplainRangeResponse\x12<\n" +
 	"\vexplanation\x18\x01 \x01(\v2\x1a.cairn.meta.v1.ExplanationR\vexplanation\x12\x1c\n" +
 	"\tscheduler\x18\x02 \x01(\x04R\tscheduler\"c\n" +
@@ -5144,7 +5173,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x16FAILURE_KIND_THROTTLED\x10\x03\x12\x18\n" +
 	"\x14FAILURE_KIND_REFUSED\x10\x04\x12\x1f\n" +
 	"\x1bFAILURE_KIND_SEVERAL_RANGES\x10\x05\x12\x1c\n" +
-	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\xdd\x1a\n" +
+	"\x18FAILURE_KIND_NO_KEYSPACE\x10\x062\x87\x1c\n" +
 	"\aCluster\x12Y\n" +
 	"\bIdentity\x12!.cairn.cluster.v1.IdentityRequest\x1a\".cairn.cluster.v1.IdentityResponse\"\x06\u0083\x1c\x02\t\x05\x12L\n" +
 	"\x04Init\x12\x1d.cairn.cluster.v1.InitRequest\x1a\x1e.cairn.cluster.v1.InitResponse\"\x05\u0083\x1c\x01\a\x12L\n" +
@@ -5188,7 +5217,9 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\fDeleteConfig\x12%.cairn.cluster.v1.DeleteConfigRequest\x1a&.cairn.cluster.v1.DeleteConfigResponse\"\x05\u0083\x1c\x01\a\x12c\n" +
 	"\vWatchConfig\x12$.cairn.cluster.v1.WatchConfigRequest\x1a%.cairn.cluster.v1.WatchConfigResponse\"\x05\u0083\x1c\x01\x050\x01\x12s\n" +
 	"\x11GetClusterVersion\x12*.cairn.cluster.v1.GetClusterVersionRequest\x1a+.cairn.cluster.v1.GetClusterVersionResponse\"\x05\u0083\x1c\x01\x05\x12m\n" +
-	"\x0fFinalizeUpgrade\x12(.cairn.cluster.v1.FinalizeUpgradeRequest\x1a).cairn.cluster.v1.FinalizeUpgradeResponse\"\x05\u0083\x1c\x01\aB(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
+	"\x0fFinalizeUpgrade\x12(.cairn.cluster.v1.FinalizeUpgradeRequest\x1a).cairn.cluster.v1.FinalizeUpgradeResponse\"\x05\u0083\x1c\x01\a\x12R\n" +
+	"\x06WhatIf\x12\x1f.cairn.cluster.v1.WhatIfRequest\x1a .cairn.cluster.v1.WhatIfResponse\"\x05\u0083\x1c\x01\x05\x12T\n" +
+	"\x06Bundle\x12\x1f.cairn.cluster.v1.BundleRequest\x1a .cairn.cluster.v1.BundleResponse\"\x05\u0083\x1c\x01\x060\x01B(Z&github.com/cairndb/cairn/api/clusterpbb\x06proto3"
 
 var (
 	file_api_clusterpb_cluster_proto_rawDescOnce sync.Once
@@ -5306,14 +5337,18 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(*WatchConfigRequest)(nil),        // 98: cairn.cluster.v1.WatchConfigRequest
 	(*GetClusterVersionRequest)(nil),  // 99: cairn.cluster.v1.GetClusterVersionRequest
 	(*FinalizeUpgradeRequest)(nil),    // 100: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*ListShardsResponse)(nil),        // 101: cairn.cluster.v1.ListShardsResponse
-	(*SetConfigResponse)(nil),         // 102: cairn.cluster.v1.SetConfigResponse
-	(*GetConfigResponse)(nil),         // 103: cairn.cluster.v1.GetConfigResponse
-	(*ListConfigsResponse)(nil),       // 104: cairn.cluster.v1.ListConfigsResponse
-	(*DeleteConfigResponse)(nil),      // 105: cairn.cluster.v1.DeleteConfigResponse
-	(*WatchConfigResponse)(nil),       // 106: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionResponse)(nil), // 107: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeResponse)(nil),   // 108: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*WhatIfRequest)(nil),             // 101: cairn.cluster.v1.WhatIfRequest
+	(*BundleRequest)(nil),             // 102: cairn.cluster.v1.BundleRequest
+	(*ListShardsResponse)(nil),        // 103: cairn.cluster.v1.ListShardsResponse
+	(*SetConfigResponse)(nil),         // 104: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 105: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 106: cairn.cluster.v1.ListConfigsResponse
+	(*DeleteConfigResponse)(nil),      // 107: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigResponse)(nil),       // 108: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 109: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 110: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*WhatIfResponse)(nil),            // 111: cairn.cluster.v1.WhatIfResponse
+	(*BundleResponse)(nil),            // 112: cairn.cluster.v1.BundleResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	7,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
@@ -5421,43 +5456,47 @@ var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	98,  // 102: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
 	99,  // 103: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
 	100, // 104: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
-	51,  // 105: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	53,  // 106: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	55,  // 107: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	57,  // 108: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	59,  // 109: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	61,  // 110: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	68,  // 111: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	38,  // 112: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	40,  // 113: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	42,  // 114: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	44,  // 115: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	49,  // 116: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	30,  // 117: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	48,  // 118: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	37,  // 119: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	6,   // 120: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	9,   // 121: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	11,  // 122: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	13,  // 123: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	15,  // 124: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	17,  // 125: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	19,  // 126: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	21,  // 127: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	23,  // 128: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	26,  // 129: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	28,  // 130: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	101, // 131: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	93,  // 132: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	102, // 133: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
-	103, // 134: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
-	104, // 135: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
-	105, // 136: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
-	106, // 137: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
-	107, // 138: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
-	108, // 139: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
-	105, // [105:140] is the sub-list for method output_type
-	70,  // [70:105] is the sub-list for method input_type
+	101, // 105: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
+	102, // 106: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
+	51,  // 107: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	53,  // 108: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	55,  // 109: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	57,  // 110: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	59,  // 111: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	61,  // 112: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	68,  // 113: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38,  // 114: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40,  // 115: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42,  // 116: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	44,  // 117: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	49,  // 118: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30,  // 119: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	48,  // 120: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37,  // 121: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,   // 122: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,   // 123: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11,  // 124: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	13,  // 125: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15,  // 126: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17,  // 127: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19,  // 128: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21,  // 129: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23,  // 130: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26,  // 131: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28,  // 132: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	103, // 133: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	93,  // 134: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	104, // 135: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	105, // 136: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	106, // 137: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	107, // 138: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
+	108, // 139: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	109, // 140: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	110, // 141: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	111, // 142: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
+	112, // 143: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
+	107, // [107:144] is the sub-list for method output_type
+	70,  // [70:107] is the sub-list for method input_type
 	70,  // [70:70] is the sub-list for extension type_name
 	70,  // [70:70] is the sub-list for extension extendee
 	0,   // [0:70] is the sub-list for field type_name
@@ -5469,7 +5508,10 @@ func file_api_clusterpb_cluster_proto_init() {
 		return
 	}
 	file_api_clusterpb_config_proto_init()
+	file_api_clusterpb_diagnose_proto_init()
 	file_api_clusterpb_shard_proto_init()
+	file_api_clusterpb_cluster_proto_msgTypes[13].OneofWrappers = []any{}
+	file_api_clusterpb_cluster_proto_msgTypes[15].OneofWrappers = []any{}
 	file_api_clusterpb_cluster_proto_msgTypes[25].OneofWrappers = []any{
 		(*CheckResponse_Progress)(nil),
 		(*CheckResponse_Finding)(nil),

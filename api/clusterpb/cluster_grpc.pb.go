@@ -56,6 +56,8 @@ const (
 	Cluster_WatchConfig_FullMethodName       = "/cairn.cluster.v1.Cluster/WatchConfig"
 	Cluster_GetClusterVersion_FullMethodName = "/cairn.cluster.v1.Cluster/GetClusterVersion"
 	Cluster_FinalizeUpgrade_FullMethodName   = "/cairn.cluster.v1.Cluster/FinalizeUpgrade"
+	Cluster_WhatIf_FullMethodName            = "/cairn.cluster.v1.Cluster/WhatIf"
+	Cluster_Bundle_FullMethodName            = "/cairn.cluster.v1.Cluster/Bundle"
 )
 
 // ClusterClient is the client API for Cluster service.
@@ -128,6 +130,10 @@ type ClusterClient interface {
 	GetClusterVersion(ctx context.Context, in *GetClusterVersionRequest, opts ...grpc.CallOption) (*GetClusterVersionResponse, error)
 	// FinalizeUpgrade raises the cluster version to the one that all nodes run. This cannot be undone.
 	FinalizeUpgrade(ctx context.Context, in *FinalizeUpgradeRequest, opts ...grpc.CallOption) (*FinalizeUpgradeResponse, error)
+	// WhatIf returns what the planner would do if nodes stopped, were drained or decommissioned, or a policy changed. It changes nothing.
+	WhatIf(ctx context.Context, in *WhatIfRequest, opts ...grpc.CallOption) (*WhatIfResponse, error)
+	// Bundle streams the files of one node for a debug bundle. It needs no quorum. The files contain no stored values and no secrets.
+	Bundle(ctx context.Context, in *BundleRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BundleResponse], error)
 }
 
 type clusterClient struct {
@@ -515,6 +521,35 @@ func (c *clusterClient) FinalizeUpgrade(ctx context.Context, in *FinalizeUpgrade
 	return out, nil
 }
 
+func (c *clusterClient) WhatIf(ctx context.Context, in *WhatIfRequest, opts ...grpc.CallOption) (*WhatIfResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(WhatIfResponse)
+	err := c.cc.Invoke(ctx, Cluster_WhatIf_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) Bundle(ctx context.Context, in *BundleRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BundleResponse], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Cluster_ServiceDesc.Streams[3], Cluster_Bundle_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[BundleRequest, BundleResponse]{ClientStream: stream}
+	if err := x.ClientStream.SendMsg(in); err != nil {
+		return nil, err
+	}
+	if err := x.ClientStream.CloseSend(); err != nil {
+		return nil, err
+	}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Cluster_BundleClient = grpc.ServerStreamingClient[BundleResponse]
+
 // ClusterServer is the server API for Cluster service.
 // All implementations must embed UnimplementedClusterServer
 // for forward compatibility.
@@ -585,6 +620,10 @@ type ClusterServer interface {
 	GetClusterVersion(context.Context, *GetClusterVersionRequest) (*GetClusterVersionResponse, error)
 	// FinalizeUpgrade raises the cluster version to the one that all nodes run. This cannot be undone.
 	FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error)
+	// WhatIf returns what the planner would do if nodes stopped, were drained or decommissioned, or a policy changed. It changes nothing.
+	WhatIf(context.Context, *WhatIfRequest) (*WhatIfResponse, error)
+	// Bundle streams the files of one node for a debug bundle. It needs no quorum. The files contain no stored values and no secrets.
+	Bundle(*BundleRequest, grpc.ServerStreamingServer[BundleResponse]) error
 	mustEmbedUnimplementedClusterServer()
 }
 
@@ -699,6 +738,12 @@ func (UnimplementedClusterServer) GetClusterVersion(context.Context, *GetCluster
 }
 func (UnimplementedClusterServer) FinalizeUpgrade(context.Context, *FinalizeUpgradeRequest) (*FinalizeUpgradeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FinalizeUpgrade not implemented")
+}
+func (UnimplementedClusterServer) WhatIf(context.Context, *WhatIfRequest) (*WhatIfResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method WhatIf not implemented")
+}
+func (UnimplementedClusterServer) Bundle(*BundleRequest, grpc.ServerStreamingServer[BundleResponse]) error {
+	return status.Error(codes.Unimplemented, "method Bundle not implemented")
 }
 func (UnimplementedClusterServer) mustEmbedUnimplementedClusterServer() {}
 func (UnimplementedClusterServer) testEmbeddedByValue()                 {}
@@ -1330,6 +1375,35 @@ func _Cluster_FinalizeUpgrade_Handler(srv interface{}, ctx context.Context, dec 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_WhatIf_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(WhatIfRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).WhatIf(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_WhatIf_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).WhatIf(ctx, req.(*WhatIfRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_Bundle_Handler(srv interface{}, stream grpc.ServerStream) error {
+	m := new(BundleRequest)
+	if err := stream.RecvMsg(m); err != nil {
+		return err
+	}
+	return srv.(ClusterServer).Bundle(m, &grpc.GenericServerStream[BundleRequest, BundleResponse]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Cluster_BundleServer = grpc.ServerStreamingServer[BundleResponse]
+
 // Cluster_ServiceDesc is the grpc.ServiceDesc for Cluster service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1465,6 +1539,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "FinalizeUpgrade",
 			Handler:    _Cluster_FinalizeUpgrade_Handler,
 		},
+		{
+			MethodName: "WhatIf",
+			Handler:    _Cluster_WhatIf_Handler,
+		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
@@ -1480,6 +1558,11 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			StreamName:    "WatchConfig",
 			Handler:       _Cluster_WatchConfig_Handler,
+			ServerStreams: true,
+		},
+		{
+			StreamName:    "Bundle",
+			Handler:       _Cluster_Bundle_Handler,
 			ServerStreams: true,
 		},
 	},

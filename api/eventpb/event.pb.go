@@ -38,6 +38,11 @@ const (
 	Kind_KIND_ROLLOUT        Kind = 20 // a rollout took a step, or the node applied or refused a target
 	Kind_KIND_CALLED         Kind = 30 // audit: a call that needs root, operator or admin, or a join, with its outcome
 	Kind_KIND_DENIED         Kind = 31 // audit: a call was refused for its caller's identity, permissions or limits
+	Kind_KIND_PLACEMENT      Kind = 40 // the scheduler decided, completed or abandoned a change, or a goal is blocked
+	Kind_KIND_ELECTION       Kind = 41 // the node's replica started or stopped leading a range that is not a shard
+	Kind_KIND_HEALTH         Kind = 42 // a node changed its state, lost or regained a peer, or started or stopped serving
+	Kind_KIND_OPERATION      Kind = 43 // an operation started or ended
+	Kind_KIND_SLOW_REQUEST   Kind = 44 // a client's request took long; the event has neither its keys nor its values
 )
 
 // Enum value maps for Kind.
@@ -55,6 +60,11 @@ var (
 		20: "KIND_ROLLOUT",
 		30: "KIND_CALLED",
 		31: "KIND_DENIED",
+		40: "KIND_PLACEMENT",
+		41: "KIND_ELECTION",
+		42: "KIND_HEALTH",
+		43: "KIND_OPERATION",
+		44: "KIND_SLOW_REQUEST",
 	}
 	Kind_value = map[string]int32{
 		"KIND_UNSPECIFIED":    0,
@@ -69,6 +79,11 @@ var (
 		"KIND_ROLLOUT":        20,
 		"KIND_CALLED":         30,
 		"KIND_DENIED":         31,
+		"KIND_PLACEMENT":      40,
+		"KIND_ELECTION":       41,
+		"KIND_HEALTH":         42,
+		"KIND_OPERATION":      43,
+		"KIND_SLOW_REQUEST":   44,
 	}
 )
 
@@ -111,6 +126,7 @@ type Event struct {
 	Shard      *uint32                `protobuf:"varint,7,opt,name=shard,proto3,oneof" json:"shard,omitempty"`                         // unset: not about a single shard
 	Epoch      uint64                 `protobuf:"varint,8,opt,name=epoch,proto3" json:"epoch,omitempty"`                               // of the shard; 0: none
 	PeerNodeId uint64                 `protobuf:"varint,9,opt,name=peer_node_id,json=peerNodeId,proto3" json:"peer_node_id,omitempty"` // other node involved, such as the previous leader; 0: none
+	RangeId    uint64                 `protobuf:"varint,10,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`           // 0: not about a single range
 	// Of the audit kinds:
 	Caller        string `protobuf:"bytes,20,opt,name=caller,proto3" json:"caller,omitempty"`                                    // such as "user alice"
 	CallerAddress string `protobuf:"bytes,21,opt,name=caller_address,json=callerAddress,proto3" json:"caller_address,omitempty"` // empty: on the node's machine
@@ -211,6 +227,13 @@ func (x *Event) GetPeerNodeId() uint64 {
 	return 0
 }
 
+func (x *Event) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
 func (x *Event) GetCaller() string {
 	if x != nil {
 		return x.Caller
@@ -233,6 +256,7 @@ type Filter struct {
 	NodeId          uint64                 `protobuf:"varint,3,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"` // matches node_id or peer_node_id
 	Kinds           []Kind                 `protobuf:"varint,4,rep,packed,name=kinds,proto3,enum=cairn.event.v1.Kind" json:"kinds,omitempty"`
 	SinceUnixMicros int64                  `protobuf:"varint,5,opt,name=since_unix_micros,json=sinceUnixMicros,proto3" json:"since_unix_micros,omitempty"`
+	RangeId         uint64                 `protobuf:"varint,6,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -302,11 +326,18 @@ func (x *Filter) GetSinceUnixMicros() int64 {
 	return 0
 }
 
+func (x *Filter) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
 var File_api_eventpb_event_proto protoreflect.FileDescriptor
 
 const file_api_eventpb_event_proto_rawDesc = "" +
 	"\n" +
-	"\x17api/eventpb/event.proto\x12\x0ecairn.event.v1\"\xc9\x02\n" +
+	"\x17api/eventpb/event.proto\x12\x0ecairn.event.v1\"\xe4\x02\n" +
 	"\x05Event\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\x04R\x03seq\x12\x1f\n" +
@@ -318,17 +349,20 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\x05shard\x18\a \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x14\n" +
 	"\x05epoch\x18\b \x01(\x04R\x05epoch\x12 \n" +
 	"\fpeer_node_id\x18\t \x01(\x04R\n" +
-	"peerNodeId\x12\x16\n" +
+	"peerNodeId\x12\x19\n" +
+	"\brange_id\x18\n" +
+	" \x01(\x04R\arangeId\x12\x16\n" +
 	"\x06caller\x18\x14 \x01(\tR\x06caller\x12%\n" +
 	"\x0ecaller_address\x18\x15 \x01(\tR\rcallerAddressB\b\n" +
-	"\x06_shard\"\xb4\x01\n" +
+	"\x06_shard\"\xcf\x01\n" +
 	"\x06Filter\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\x05shard\x18\x02 \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x17\n" +
 	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12*\n" +
 	"\x05kinds\x18\x04 \x03(\x0e2\x14.cairn.event.v1.KindR\x05kinds\x12*\n" +
-	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicrosB\b\n" +
-	"\x06_shard*\x87\x02\n" +
+	"\x11since_unix_micros\x18\x05 \x01(\x03R\x0fsinceUnixMicros\x12\x19\n" +
+	"\brange_id\x18\x06 \x01(\x04R\arangeIdB\b\n" +
+	"\x06_shard*\xea\x02\n" +
 	"\x04Kind\x12\x14\n" +
 	"\x10KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13KIND_LEADER_CHANGED\x10\x01\x12\x16\n" +
@@ -341,7 +375,12 @@ const file_api_eventpb_event_proto_rawDesc = "" +
 	"\x13KIND_AGENT_ATTACHED\x10\b\x12\x10\n" +
 	"\fKIND_ROLLOUT\x10\x14\x12\x0f\n" +
 	"\vKIND_CALLED\x10\x1e\x12\x0f\n" +
-	"\vKIND_DENIED\x10\x1fB&Z$github.com/cairndb/cairn/api/eventpbb\x06proto3"
+	"\vKIND_DENIED\x10\x1f\x12\x12\n" +
+	"\x0eKIND_PLACEMENT\x10(\x12\x11\n" +
+	"\rKIND_ELECTION\x10)\x12\x0f\n" +
+	"\vKIND_HEALTH\x10*\x12\x12\n" +
+	"\x0eKIND_OPERATION\x10+\x12\x15\n" +
+	"\x11KIND_SLOW_REQUEST\x10,B&Z$github.com/cairndb/cairn/api/eventpbb\x06proto3"
 
 var (
 	file_api_eventpb_event_proto_rawDescOnce sync.Once

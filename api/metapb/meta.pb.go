@@ -2263,6 +2263,7 @@ type PolicyRecord struct {
 	Placement     *PlacementPolicy       `protobuf:"bytes,3,opt,name=placement,proto3" json:"placement,omitempty"`
 	Cluster       *ClusterPolicy         `protobuf:"bytes,4,opt,name=cluster,proto3" json:"cluster,omitempty"`                         // for keyspace 0 only
 	ShardGroup    string                 `protobuf:"bytes,5,opt,name=shard_group,json=shardGroup,proto3" json:"shard_group,omitempty"` // name of a managed keyspace: only nodes with a storage agent for it get copies
+	Shards        []*ShardPolicy         `protobuf:"bytes,6,rep,name=shards,proto3" json:"shards,omitempty"`                           // of a shard group, ordered by shard. Only SetPolicy with a shard changes them
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2332,6 +2333,74 @@ func (x *PolicyRecord) GetShardGroup() string {
 	return ""
 }
 
+func (x *PolicyRecord) GetShards() []*ShardPolicy {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+// ShardPolicy is the placement of one shard. Its constraints and its leader preferences, if it has any, replace those of the group.
+type ShardPolicy struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Shard         uint32                 `protobuf:"varint,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	RangeId       uint64                 `protobuf:"varint,2,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Placement     *PlacementPolicy       `protobuf:"bytes,3,opt,name=placement,proto3" json:"placement,omitempty"` // without replicas
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardPolicy) Reset() {
+	*x = ShardPolicy{}
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardPolicy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardPolicy) ProtoMessage() {}
+
+func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardPolicy.ProtoReflect.Descriptor instead.
+func (*ShardPolicy) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *ShardPolicy) GetShard() uint32 {
+	if x != nil {
+		return x.Shard
+	}
+	return 0
+}
+
+func (x *ShardPolicy) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *ShardPolicy) GetPlacement() *PlacementPolicy {
+	if x != nil {
+		return x.Placement
+	}
+	return nil
+}
+
 // Operation is a request of an operator and its progress. It is stored in `sys` under op/<id>. The leader of `sys` carries it out.
 type Operation struct {
 	state             protoimpl.MessageState `protogen:"open.v1"`
@@ -2363,7 +2432,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2375,7 +2444,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2388,7 +2457,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Operation) GetOpId() uint64 {
@@ -2546,15 +2615,18 @@ type Explanation struct {
 	Reason        string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`     // reason for the change, or for none
 	Goal          string                 `protobuf:"bytes,4,opt,name=goal,proto3" json:"goal,omitempty"`         // the planner's goal that leads to the decision
 	Candidates    []*Candidate           `protobuf:"bytes,5,rep,name=candidates,proto3" json:"candidates,omitempty"`
-	Advice        []string               `protobuf:"bytes,6,rep,name=advice,proto3" json:"advice,omitempty"`                     // what an operator could do
-	UnderWay      string                 `protobuf:"bytes,7,opt,name=under_way,json=underWay,proto3" json:"under_way,omitempty"` // change in progress, and what it waits for; empty: none
+	Advice        []string               `protobuf:"bytes,6,rep,name=advice,proto3" json:"advice,omitempty"`                      // what an operator could do
+	UnderWay      string                 `protobuf:"bytes,7,opt,name=under_way,json=underWay,proto3" json:"under_way,omitempty"`  // change in progress, and what it waits for; empty: none
+	FromNode      uint64                 `protobuf:"varint,8,opt,name=from_node,json=fromNode,proto3" json:"from_node,omitempty"` // the sieve seeks a place for the replica on this node; 0: for an additional replica
+	Sieve         []*SieveRule           `protobuf:"bytes,9,rep,name=sieve,proto3" json:"sieve,omitempty"`                        // in order. Nodes that no rule excludes can take the replica; the rule that leaves none is why it stays
+	Stuck         bool                   `protobuf:"varint,10,opt,name=stuck,proto3" json:"stuck,omitempty"`                      // the range needs a change that waiting will not make possible
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Explanation) Reset() {
 	*x = Explanation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2566,7 +2638,7 @@ func (x *Explanation) String() string {
 func (*Explanation) ProtoMessage() {}
 
 func (x *Explanation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2579,7 +2651,7 @@ func (x *Explanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Explanation.ProtoReflect.Descriptor instead.
 func (*Explanation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Explanation) GetRange() *RangeDescriptor {
@@ -2631,6 +2703,98 @@ func (x *Explanation) GetUnderWay() string {
 	return ""
 }
 
+func (x *Explanation) GetFromNode() uint64 {
+	if x != nil {
+		return x.FromNode
+	}
+	return 0
+}
+
+func (x *Explanation) GetSieve() []*SieveRule {
+	if x != nil {
+		return x.Sieve
+	}
+	return nil
+}
+
+func (x *Explanation) GetStuck() bool {
+	if x != nil {
+		return x.Stuck
+	}
+	return false
+}
+
+// SieveRule is a rule that a node must pass to take a replica.
+type SieveRule struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One of: member, free, active, uncordoned, undrained, fast, space, accepted, zone, constraint, better, diversity, balance, calm, turn. Rules that
+	// cannot apply are left out, and `constraint` occurs once for each required or forbidden constraint.
+	Name          string   `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Text          string   `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`                 // completes "A node can take the replica if it …"
+	Excluded      []uint64 `protobuf:"varint,3,rep,packed,name=excluded,proto3" json:"excluded,omitempty"` // nodes that passed all earlier rules, but not this one
+	Constraint    string   `protobuf:"bytes,4,opt,name=constraint,proto3" json:"constraint,omitempty"`     // of the rule `constraint`, as in a policy: +ssd:2. Empty for the agent that a shard needs
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SieveRule) Reset() {
+	*x = SieveRule{}
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SieveRule) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SieveRule) ProtoMessage() {}
+
+func (x *SieveRule) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SieveRule.ProtoReflect.Descriptor instead.
+func (*SieveRule) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *SieveRule) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *SieveRule) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
+func (x *SieveRule) GetExcluded() []uint64 {
+	if x != nil {
+		return x.Excluded
+	}
+	return nil
+}
+
+func (x *SieveRule) GetConstraint() string {
+	if x != nil {
+		return x.Constraint
+	}
+	return ""
+}
+
 // Candidate is a node considered for a replica.
 type Candidate struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2646,7 +2810,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2658,7 +2822,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2671,7 +2835,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Candidate) GetNodeId() uint64 {
@@ -2732,7 +2896,7 @@ type KeyspaceRecord struct {
 
 func (x *KeyspaceRecord) Reset() {
 	*x = KeyspaceRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2744,7 +2908,7 @@ func (x *KeyspaceRecord) String() string {
 func (*KeyspaceRecord) ProtoMessage() {}
 
 func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2757,7 +2921,7 @@ func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceRecord.ProtoReflect.Descriptor instead.
 func (*KeyspaceRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *KeyspaceRecord) GetKeyspaceId() uint64 {
@@ -2822,7 +2986,7 @@ type ShardGroup struct {
 
 func (x *ShardGroup) Reset() {
 	*x = ShardGroup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2834,7 +2998,7 @@ func (x *ShardGroup) String() string {
 func (*ShardGroup) ProtoMessage() {}
 
 func (x *ShardGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2847,7 +3011,7 @@ func (x *ShardGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGroup.ProtoReflect.Descriptor instead.
 func (*ShardGroup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ShardGroup) GetShards() uint32 {
@@ -2894,7 +3058,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2906,7 +3070,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2919,7 +3083,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -2982,7 +3146,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2994,7 +3158,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3007,7 +3171,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -3036,7 +3200,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3048,7 +3212,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3061,7 +3225,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -3271,7 +3435,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"no_balance\x18\n" +
 	" \x01(\bR\tnoBalance\x122\n" +
-	"\x15finalize_after_millis\x18\v \x01(\x04R\x13finalizeAfterMillis\"\xe6\x01\n" +
+	"\x15finalize_after_millis\x18\v \x01(\x04R\x13finalizeAfterMillis\"\x9a\x02\n" +
 	"\fPolicyRecord\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x1e\n" +
@@ -3281,7 +3445,12 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\tplacement\x18\x03 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\x126\n" +
 	"\acluster\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ClusterPolicyR\acluster\x12\x1f\n" +
 	"\vshard_group\x18\x05 \x01(\tR\n" +
-	"shardGroup\"\xd7\x05\n" +
+	"shardGroup\x122\n" +
+	"\x06shards\x18\x06 \x03(\v2\x1a.cairn.meta.v1.ShardPolicyR\x06shards\"|\n" +
+	"\vShardPolicy\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x19\n" +
+	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12<\n" +
+	"\tplacement\x18\x03 \x01(\v2\x1e.cairn.meta.v1.PlacementPolicyR\tplacement\"\xd7\x05\n" +
 	"\tOperation\x12\x13\n" +
 	"\x05op_id\x18\x01 \x01(\x04R\x04opId\x12\x1e\n" +
 	"\n" +
@@ -3308,7 +3477,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x0festimate_micros\x18\x12 \x01(\x03R\x0eestimateMicros\x12#\n" +
 	"\rwere_cordoned\x18\x13 \x03(\x04R\fwereCordoned\x12#\n" +
 	"\rwere_draining\x18\x14 \x03(\x04R\fwereDraining\x120\n" +
-	"\arollout\x18\x15 \x01(\v2\x16.cairn.meta.v1.RolloutR\arollout\"\xfa\x01\n" +
+	"\arollout\x18\x15 \x01(\v2\x16.cairn.meta.v1.RolloutR\arollout\"\xdd\x02\n" +
 	"\vExplanation\x124\n" +
 	"\x05range\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05range\x12\x1a\n" +
 	"\bdecision\x18\x02 \x01(\tR\bdecision\x12\x16\n" +
@@ -3318,7 +3487,18 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"candidates\x18\x05 \x03(\v2\x18.cairn.meta.v1.CandidateR\n" +
 	"candidates\x12\x16\n" +
 	"\x06advice\x18\x06 \x03(\tR\x06advice\x12\x1b\n" +
-	"\tunder_way\x18\a \x01(\tR\bunderWay\"\xa1\x01\n" +
+	"\tunder_way\x18\a \x01(\tR\bunderWay\x12\x1b\n" +
+	"\tfrom_node\x18\b \x01(\x04R\bfromNode\x12.\n" +
+	"\x05sieve\x18\t \x03(\v2\x18.cairn.meta.v1.SieveRuleR\x05sieve\x12\x14\n" +
+	"\x05stuck\x18\n" +
+	" \x01(\bR\x05stuck\"o\n" +
+	"\tSieveRule\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04text\x18\x02 \x01(\tR\x04text\x12\x1a\n" +
+	"\bexcluded\x18\x03 \x03(\x04R\bexcluded\x12\x1e\n" +
+	"\n" +
+	"constraint\x18\x04 \x01(\tR\n" +
+	"constraint\"\xa1\x01\n" +
 	"\tCandidate\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x14\n" +
 	"\x05holds\x18\x02 \x01(\bR\x05holds\x12\x18\n" +
@@ -3420,7 +3600,7 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: cairn.meta.v1.ReplicaRole
 	(NodeState)(0),            // 1: cairn.meta.v1.NodeState
@@ -3451,17 +3631,19 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*PlacementPolicy)(nil),   // 26: cairn.meta.v1.PlacementPolicy
 	(*ClusterPolicy)(nil),     // 27: cairn.meta.v1.ClusterPolicy
 	(*PolicyRecord)(nil),      // 28: cairn.meta.v1.PolicyRecord
-	(*Operation)(nil),         // 29: cairn.meta.v1.Operation
-	(*Explanation)(nil),       // 30: cairn.meta.v1.Explanation
-	(*Candidate)(nil),         // 31: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),    // 32: cairn.meta.v1.KeyspaceRecord
-	(*ShardGroup)(nil),        // 33: cairn.meta.v1.ShardGroup
-	(*StoreIdentity)(nil),     // 34: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),       // 35: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),       // 36: cairn.meta.v1.NodeAddress
-	(*NodeReport)(nil),        // 37: cairn.meta.v1.NodeReport
-	(*Targets)(nil),           // 38: cairn.meta.v1.Targets
-	(*Rollout)(nil),           // 39: cairn.meta.v1.Rollout
+	(*ShardPolicy)(nil),       // 29: cairn.meta.v1.ShardPolicy
+	(*Operation)(nil),         // 30: cairn.meta.v1.Operation
+	(*Explanation)(nil),       // 31: cairn.meta.v1.Explanation
+	(*SieveRule)(nil),         // 32: cairn.meta.v1.SieveRule
+	(*Candidate)(nil),         // 33: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),    // 34: cairn.meta.v1.KeyspaceRecord
+	(*ShardGroup)(nil),        // 35: cairn.meta.v1.ShardGroup
+	(*StoreIdentity)(nil),     // 36: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),       // 37: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),       // 38: cairn.meta.v1.NodeAddress
+	(*NodeReport)(nil),        // 39: cairn.meta.v1.NodeReport
+	(*Targets)(nil),           // 40: cairn.meta.v1.Targets
+	(*Rollout)(nil),           // 41: cairn.meta.v1.Rollout
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -3479,10 +3661,10 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	17, // 12: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
 	20, // 13: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
 	22, // 14: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	37, // 15: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	39, // 15: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
 	16, // 16: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
 	24, // 17: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	38, // 18: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	40, // 18: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
 	20, // 19: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
 	22, // 20: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
 	2,  // 21: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
@@ -3490,23 +3672,26 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	25, // 23: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
 	26, // 24: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
 	27, // 25: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	3,  // 26: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	4,  // 27: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	39, // 28: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	9,  // 29: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	31, // 30: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	5,  // 31: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	9,  // 32: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	33, // 33: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	7,  // 34: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	6,  // 35: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	16, // 36: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	36, // 37: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	38, // [38:38] is the sub-list for method output_type
-	38, // [38:38] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	29, // 26: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	26, // 27: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	3,  // 28: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	4,  // 29: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	41, // 30: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	9,  // 31: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	33, // 32: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	32, // 33: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	5,  // 34: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	9,  // 35: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	35, // 36: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	7,  // 37: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	6,  // 38: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	16, // 39: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	38, // 40: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	41, // [41:41] is the sub-list for method output_type
+	41, // [41:41] is the sub-list for method input_type
+	41, // [41:41] is the sub-list for extension type_name
+	41, // [41:41] is the sub-list for extension extendee
+	0,  // [0:41] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -3521,7 +3706,7 @@ func file_api_metapb_meta_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   29,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -427,6 +427,7 @@ type ExplainRequest struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	IndexRangeId  uint64                  `protobuf:"varint,1,opt,name=index_range_id,json=indexRangeId,proto3" json:"index_range_id,omitempty"`
 	Descriptor_   *metapb.RangeDescriptor `protobuf:"bytes,2,opt,name=descriptor,proto3" json:"descriptor,omitempty"`
+	FromNode      uint64                  `protobuf:"varint,3,opt,name=from_node,json=fromNode,proto3" json:"from_node,omitempty"` // see cairn.cluster.v1.ExplainRangeRequest
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -473,6 +474,13 @@ func (x *ExplainRequest) GetDescriptor_() *metapb.RangeDescriptor {
 		return x.Descriptor_
 	}
 	return nil
+}
+
+func (x *ExplainRequest) GetFromNode() uint64 {
+	if x != nil {
+		return x.FromNode
+	}
+	return 0
 }
 
 type ExplainResponse struct {
@@ -676,12 +684,13 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12:\n" +
 	"\n" +
 	"assignment\x18\x02 \x01(\v2\x1a.cairn.range.v1.AssignmentR\n" +
-	"assignment\"v\n" +
+	"assignment\"\x93\x01\n" +
 	"\x0eExplainRequest\x12$\n" +
 	"\x0eindex_range_id\x18\x01 \x01(\x04R\findexRangeId\x12>\n" +
 	"\n" +
 	"descriptor\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
-	"descriptor\"O\n" +
+	"descriptor\x12\x1b\n" +
+	"\tfrom_node\x18\x03 \x01(\x04R\bfromNode\"O\n" +
 	"\x0fExplainResponse\x12<\n" +
 	"\vexplanation\x18\x01 \x01(\v2\x1a.cairn.meta.v1.ExplanationR\vexplanation\"\\\n" +
 	"\fFenceRequest\x12\x19\n" +
