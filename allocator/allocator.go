@@ -124,6 +124,7 @@ type Placement struct {
 type Policy struct {
 	Default   Placement
 	Keyspaces map[base.KeyspaceID]Placement
+	Ranges    map[base.RangeID]Placement // replace the placements of their keyspaces, and inherit nothing
 
 	MovesPerNode int     // replicas that may arrive at or leave one node at once
 	Moves        int     // concurrent moves of this scheduler

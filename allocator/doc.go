@@ -22,7 +22,9 @@ package allocator
 //	guard.go               limits when many nodes fail together
 //	goal_*.go              the goals, in the order of Goal
 //	target_load.go         each node's fair share, and the imbalance
-//	explain.go impact.go   questions that operators ask
+//	explain.go sieve.go    why a range is where it is
+//	impact.go forecast.go  what would happen if nodes stopped, or the policy changed
+//	state.go               a copy of a snapshot, to replay a pass
 //
 // # Sources
 //

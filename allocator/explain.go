@@ -20,10 +20,13 @@ type Explanation struct {
 	// Candidates rates all nodes, eligible ones first and the best of them first: for the first goal that needs a place, or for balance.
 	Candidates []Score
 	Advice     []string // what an operator could do
+	Sieve      Sieve
+	Stuck      bool // the range needs a change that waiting will not make possible
 }
 
-// Explain returns what Decide would do with the range. It asks the same goals in the same order.
-func Explain(s *Snapshot, id base.RangeID) Explanation {
+// Explain returns what Decide would do with the range. It asks the same goals in the same order. The sieve is that of the voter on
+// node from, or, if there is none, of the replica that would be placed first.
+func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 	at, ok := s.byRange[id]
 	if !ok {
 		return Explanation{Why: "unknown range"}
@@ -48,11 +51,16 @@ func Explain(s *Snapshot, id base.RangeID) Explanation {
 	}
 	if x.Candidates == nil {
 		q := p.example(&v)
-		if p.firstSearch.v != nil {
-			q = &p.firstSearch
+		if len(p.searches) > 0 {
+			q = &p.searches[0]
 		}
 		x.Candidates = p.scoreAll(q)
 	}
+	voter, ok := s.byID[from]
+	if !ok || !v.voters.has(voter) {
+		voter = none
+	}
+	x.Sieve = p.sieve(&v, &x.Decision, voter)
 	return x
 }
 
@@ -71,6 +79,7 @@ func (p *pass) explain(v *view, x *Explanation) {
 			return
 		}
 		waiting = waiting || w.isTurn()
+		x.Stuck = x.Stuck || w.lasts() && g.goal != GoalDiversity && g.goal < GoalLeader
 		x.Withheld = append(x.Withheld, Withheld{Range: v.e.id, Goal: g.goal, Reason: p.reasonText(g.goal, w), Count: 1})
 		x.Advice = append(x.Advice, p.advice(v, w)...)
 	}

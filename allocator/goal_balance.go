@@ -260,8 +260,7 @@ func (p *pass) bestTarget(t *destinations, from slot, v *view) (slot, float64) {
 				continue
 			}
 			a, b := &s.nodes[from], &s.nodes[at]
-			delta := p.targetLoad.deltaAdd(b, v.e.bytes) + p.targetLoad.deltaRemove(a, v.e.bytes)
-			need := p.targetLoad.minGain(dimReplicas, 1, float64(v.e.bytes))
+			delta, need := p.moveDelta(a, b, v)
 			if t.leading {
 				if !p.mayLead(at) || v.r.rank(b.class) > v.r.rank(a.class) {
 					continue
@@ -279,6 +278,11 @@ func (p *pass) bestTarget(t *destinations, from slot, v *view) (slot, float64) {
 		}
 	}
 	return none, 0
+}
+
+// moveDelta returns how moving the replica changes the imbalance, and the decrease that makes a move worthwhile.
+func (p *pass) moveDelta(from, to *node, v *view) (delta, need float64) {
+	return p.targetLoad.deltaAdd(to, v.e.bytes) + p.targetLoad.deltaRemove(from, v.e.bytes), p.targetLoad.minGain(dimReplicas, 1, float64(v.e.bytes))
 }
 
 // needlessReturn reports whether balance has last moved the range away from this node, which lacks less than one replica. Such a gap is left by rounding,

@@ -39,7 +39,7 @@ func (p *pass) measureImbalance(level int) *imbalance {
 	s := p.s
 	l := &s.leveling[level]
 	t := &imbalance{s: s, coming: level == levelReplicas && s.repairs(), m: &p.targetLoad, from: countOf(level), band: s.policy.Imbalance, pressure: make([]float64, len(s.nodes)), outside: make([]bool, len(s.nodes))}
-	if l.on {
+	if l.On {
 		t.band *= stopShare
 	}
 	for i := range t.pressure {
@@ -48,12 +48,12 @@ func (p *pass) measureImbalance(level int) *imbalance {
 	for _, at := range p.targetLoad.pool {
 		t.update(at)
 	}
-	if t.outsideCount > 0 && !l.on {
-		l.on = true
+	if t.outsideCount > 0 && !l.On {
+		l.On = true
 		return p.measureImbalance(level) // with the narrower band
 	}
 	if t.outsideCount == 0 {
-		l.on = false
+		l.On = false
 		return nil
 	}
 	p.updateLowest(level)
@@ -116,22 +116,22 @@ func (t *imbalance) exclude(at slot) { t.pressure[at] = -1 }
 
 // leveling is the state of a level between passes. A node that could give nothing useful is exhausted. It is tried again after its load, or
 // that of the least loaded node, has changed noticeably, or when other nodes became available. So an imbalance that cannot be reduced costs
-// nothing in each pass.
+// nothing in each pass. It is part of State.
 type leveling struct {
-	on        bool
-	exhausted []exhausted // by slot
-	low       [2]float64
+	On        bool
+	Exhausted []exhausted // by slot
+	Low       [2]float64
 }
 
 type exhausted struct {
-	is   bool
-	held [2]int64
+	Is   bool
+	Held [2]int64
 }
 
 // retryExhausted makes all nodes worth trying again.
 func (s *Snapshot) retryExhausted() {
 	for i := range s.leveling {
-		clear(s.leveling[i].exhausted)
+		clear(s.leveling[i].Exhausted)
 	}
 }
 
@@ -139,8 +139,8 @@ func (s *Snapshot) retryExhausted() {
 func (s *Snapshot) retryNodesOf(v *view) {
 	for i := range s.leveling {
 		for _, n := range v.voters.slice() {
-			if b := s.leveling[i].exhausted; int(n) < len(b) {
-				b[n].is = false
+			if b := s.leveling[i].Exhausted; int(n) < len(b) {
+				b[n].Is = false
 			}
 		}
 	}
@@ -149,7 +149,7 @@ func (s *Snapshot) retryNodesOf(v *view) {
 // updateLowest records the relative load of the least loaded eligible node. If it fell, exhausted nodes are tried again.
 func (p *pass) updateLowest(level int) {
 	l := &p.s.leveling[level]
-	low := [2]float64{math.Inf(1), math.Inf(1)}
+	low := [2]float64{math.MaxFloat64, math.MaxFloat64} // JSON has no infinity
 	for _, at := range p.targetLoad.pool {
 		if n := &p.s.nodes[at]; n.able || level == levelLeaders { // a transfer of leadership copies nothing
 			for d := range low {
@@ -158,13 +158,13 @@ func (p *pass) updateLowest(level int) {
 		}
 	}
 	for d := range low {
-		if low[d] < l.low[d]-stirShare*p.s.policy.Imbalance {
-			clear(l.exhausted)
+		if low[d] < l.Low[d]-stirShare*p.s.policy.Imbalance {
+			clear(l.Exhausted)
 		}
 	}
-	l.low = low
-	for len(l.exhausted) < len(p.s.nodes) {
-		l.exhausted = append(l.exhausted, exhausted{})
+	l.Low = low
+	for len(l.Exhausted) < len(p.s.nodes) {
+		l.Exhausted = append(l.Exhausted, exhausted{})
 	}
 }
 
@@ -172,23 +172,23 @@ func (p *pass) updateLowest(level int) {
 func (p *pass) isExhausted(level int, at slot) bool {
 	l, n := &p.s.leveling[level], &p.s.nodes[at]
 	minGap := math.Inf(-1)
-	for d := range l.low {
-		minGap = max(minGap, p.targetLoad.relative(n, countOf(level)+d)-l.low[d])
+	for d := range l.Low {
+		minGap = max(minGap, p.targetLoad.relative(n, countOf(level)+d)-l.Low[d])
 	}
 	if minGap < p.targetLoad.minGap {
 		return true
 	}
-	b := &l.exhausted[at]
-	for d, was := range b.held {
+	b := &l.Exhausted[at]
+	for d, was := range b.Held {
 		change := float64(n.sum[countOf(level)+d] - was)
 		if math.Abs(change) > stirShare*p.s.policy.Imbalance*p.targetLoad.mean(n, countOf(level)+d)*n.weight(countOf(level)+d) {
-			b.is = false
+			b.Is = false
 		}
 	}
-	return b.is
+	return b.Is
 }
 
 func (p *pass) markExhausted(level int, at slot) {
 	n := &p.s.nodes[at]
-	p.s.leveling[level].exhausted[at] = exhausted{true, [2]int64{n.sum[countOf(level)], n.sum[sumOf(level)]}}
+	p.s.leveling[level].Exhausted[at] = exhausted{true, [2]int64{n.sum[countOf(level)], n.sum[sumOf(level)]}}
 }

@@ -217,7 +217,9 @@ func (w *world) changeRange() {
 func (w *world) decide() []allocator.Decision {
 	w.seed++
 	limit := rapid.SampledFrom([]int{1, 3, 100}).Draw(w.t, "limit")
+	input, quiet := w.snap[0].State(), w.snap[0].Quiet()
 	got, held := allocator.Decide(w.snap[0], w.seed, limit)
+	w.checkReplay(&allocator.Pass{Input: input, Seed: w.seed, Limit: limit, Decisions: got}, quiet)
 	other, otherHeld := allocator.Decide(w.snap[1], w.seed, limit)
 	if fmt.Sprint(got, held) != fmt.Sprint(other, otherHeld) {
 		w.t.Fatalf("two planners with the same history and seed differ:\n%v %v\n%v %v", got, held, other, otherHeld)
@@ -485,7 +487,7 @@ func (w *world) rest() {
 	}
 	w.checkSums()
 	for _, id := range w.rangeIDs() {
-		x := allocator.Explain(w.snap[0], id)
+		x := allocator.Explain(w.snap[0], id, 0)
 		if x.Decision.Goal != allocator.GoalNone || x.Why == "" {
 			w.t.Fatalf("no decision is left, but Explain returns one: %+v", x)
 		}

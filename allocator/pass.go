@@ -51,19 +51,19 @@ const (
 const scoresKept = 4
 
 type pass struct {
-	s           *Snapshot
-	seed        uint64
-	limit       int
-	goals       [11]goal
-	guard       guard
-	targetLoad  targetLoad
-	out         []Decision
-	held        []Withheld
-	tried       []row
-	visits      int
-	all         bool   // list every compared node
-	firstSearch search // the first one of this pass, if all is set
-	classes     []candidate
+	s          *Snapshot
+	seed       uint64
+	limit      int
+	goals      [11]goal
+	guard      guard
+	targetLoad targetLoad
+	out        []Decision
+	held       []Withheld
+	tried      []row
+	visits     int
+	all        bool     // list every compared node
+	searches   []search // of this pass, if all is set
+	classes    []candidate
 }
 
 // Decide returns at most limit decisions in goal order, and the reasons why other goals are blocked. It decides nothing for ranges that
@@ -85,6 +85,9 @@ func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []Withheld) {
 	}
 	for _, at := range slices.Backward(p.tried) {
 		s.end(at)
+	}
+	if s.quietAt = 0; len(p.out) == 0 && s.resumeAt == [buckets]int{} {
+		s.quietAt = s.version + 1
 	}
 	p.tried = nil
 	slices.SortStableFunc(p.out, func(a, b Decision) int { return int(a.Goal) - int(b.Goal) })

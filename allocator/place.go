@@ -114,25 +114,44 @@ func (s *Snapshot) costOf(v *view, voters set) cost {
 
 // violated names the required and forbidden constraints that the voters violate. It is empty if they meet all.
 func (s *Snapshot) violated(v *view, voters set) string {
-	var buf [16]int32
-	classes := s.classesOf(&voters, buf[:])
 	var names []string
 	for b, k := range v.r.Constraints {
-		matching := 0
-		for _, c := range classes {
-			matching += int(v.r.matched[c] >> b & 1)
-		}
-		if k.Kind != Preferred && missed(k, matching, len(classes)) > 0 {
+		if s.violationsOf(v, voters, b) > 0 {
 			names = append(names, "constraint "+k.String())
 		}
 	}
 	return strings.Join(names, " and ")
 }
 
+// violationsOf returns the number of voters that violate the constraint with index b. A preference cannot be violated.
+func (s *Snapshot) violationsOf(v *view, voters set, b int) int {
+	k, matching := v.r.Constraints[b], 0
+	if k.Kind == Preferred {
+		return 0
+	}
+	for _, n := range voters.slice() {
+		matching += int(v.r.matched[s.nodes[n].class] >> b & 1)
+	}
+	return missed(k, matching, voters.n)
+}
+
+// checkCost returns the reason why voters with this cost are no result of the search, or reasonNone.
+func (p *pass) checkCost(q *search, w cost) reason {
+	switch {
+	case w.violations > q.violations:
+		return reasonConstraints
+	case q.below != nil && w.compare(*q.below) >= 0:
+		return reasonNoBetter
+	case q.zone != nil && w.proximity>>p.tierShift() > p.s.costOf(q.v, q.v.voters).proximity>>p.tierShift():
+		return reasonSharesZone
+	}
+	return reasonNone
+}
+
 // find returns the best node, or the reason why there is none.
 func (p *pass) find(q *search) (place, reason) {
-	if p.all && p.firstSearch.v == nil {
-		p.firstSearch = *q
+	if p.all {
+		p.searches = append(p.searches, *q)
 	}
 	ruled := p.rankClasses(q)
 	refused := reasonNoNode
@@ -149,6 +168,9 @@ func (p *pass) find(q *search) (place, reason) {
 			// All suitable nodes are overloaded. A lost node may be the cause: the others do its work now.
 			q.allowOverloaded = true
 			best, waiting = p.findIn(q, p.classes[i:j])
+			if p.all {
+				p.searches[len(p.searches)-1] = *q
+			}
 			q.allowOverloaded = false
 		}
 		if best.node != none {
@@ -180,25 +202,17 @@ func (p *pass) rankClasses(q *search) (ruled bool) {
 	p.classes = p.classes[:0]
 	var buf [16]int32
 	classes := s.classesOf(&q.keep, buf[:])
-	zoneLimit := int64(-1)
-	if q.zone != nil {
-		zoneLimit = s.costOf(q.v, q.v.voters).proximity >> p.tierShift()
-	}
 	for c := range s.classes {
 		if s.classes[c].able == 0 || q.zone != nil && p.inFailingZone(int32(c)) {
 			continue
 		}
 		w := s.cost(q.v.r, append(classes, int32(c)))
-		switch {
-		case w.violations > q.violations:
+		switch p.checkCost(q, w) {
+		case reasonNone:
+			p.classes = append(p.classes, candidate{int32(c), w})
+		case reasonConstraints:
 			ruled = true
-			continue
-		case q.below != nil && w.compare(*q.below) >= 0:
-			continue
-		case zoneLimit >= 0 && w.proximity>>p.tierShift() > zoneLimit:
-			continue
 		}
-		p.classes = append(p.classes, candidate{int32(c), w})
 	}
 	p.visits += len(s.classes)
 	slices.SortStableFunc(p.classes, func(a, b candidate) int { return a.cost.compare(b.cost) })
@@ -309,13 +323,12 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 		w := s.costOf(q.v, q.keep.with(slot(i)))
 		c := p.score(slot(i), w, p.targetLoad.deltaAdd(n, q.v.e.bytes))
 		against := p.checkNode(q, slot(i))
+		if against == reasonNone {
+			against = p.checkCost(q, w)
+		}
 		switch {
-		case against == reasonNone && w.violations > q.violations:
+		case against == reasonConstraints:
 			c.Against = "would violate " + s.violated(q.v, q.keep.with(slot(i)))
-		case against == reasonNone && q.below != nil && w.compare(*q.below) >= 0:
-			c.Against = reasonNoBetter.String()
-		case against == reasonNone && q.zone != nil && w.proximity>>p.tierShift() > p.s.costOf(q.v, q.v.voters).proximity>>p.tierShift():
-			c.Against = "shares a zone with another replica, while a zone fails"
 		case against == reasonRefused:
 			c.Against = against.String() + ": " + q.v.x.refused[n.ID]
 		case against != reasonNone:

@@ -90,6 +90,11 @@ func (p *Policy) Validate() error {
 			return fmt.Errorf("keyspace %s: %w", k, err)
 		}
 	}
+	for id, v := range p.Ranges {
+		if err := v.Validate(); err != nil {
+			return fmt.Errorf("%s: %w", id, err)
+		}
+	}
 	return nil
 }
 

@@ -1,7 +1,10 @@
 package allocator_test
 
 import (
+	"encoding/json"
+	"reflect"
 	"slices"
+	"strings"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -83,11 +86,74 @@ func TestAllowedDecommissionEmptiesNodes(t *testing.T) {
 		for _, id := range away {
 			if h := w.snap[0].Holding(id); h.Replicas > 0 {
 				for _, r := range w.ranges {
-					if x := allocator.Explain(w.snap[0], r.ID); slices.Contains(votersOf(r), id) {
+					if x := allocator.Explain(w.snap[0], r.ID, 0); slices.Contains(votersOf(r), id) {
 						t.Fatalf("CanDecommission(%v) had no findings, but %s still has %+v: %s: %v", away, id, h, x.Why, x.Candidates)
 					}
 				}
 				t.Fatalf("CanDecommission had no findings, but %s still has %+v", id, h)
+			}
+		}
+	})
+}
+
+// checkReplay checks that a pass can be repeated from its stored input, and that a quiet snapshot, whose input is not stored, decides nothing.
+func (w *world) checkReplay(p *allocator.Pass, quiet bool) {
+	if quiet && len(p.Decisions) > 0 {
+		w.t.Fatalf("a quiet snapshot decides %+v", p.Decisions)
+	}
+	if len(p.Decisions) == 0 {
+		return
+	}
+	stored := p
+	if p.Seed%8 == 0 { // encoding takes longer than all else
+		text, err := json.Marshal(p)
+		if stored = new(allocator.Pass); err != nil || json.Unmarshal(text, stored) != nil {
+			w.t.Fatalf("a pass does not survive JSON: %v", err)
+		}
+	}
+	if again, err := stored.Replay(); err != nil || !reflect.DeepEqual(again, p.Decisions) {
+		w.t.Fatalf("replay: got %+v, %v; want %+v", again, err, p.Decisions)
+	}
+}
+
+func TestReplayReportsDamagedInput(t *testing.T) {
+	var p allocator.Pass
+	if err := json.Unmarshal([]byte(`{"Input": {"Memory": {"Pending": [[], [7]]}}}`), &p); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := p.Replay(); err == nil {
+		t.Error("got no error for a row that does not exist")
+	}
+}
+
+// The sieve excludes no node twice, lets the planner's choice through, and leaves no node if the planner finds none.
+func TestSieveAgreesWithThePlanner(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		w := newWorld(t)
+		for range rapid.IntRange(0, 10).Draw(t, "changes") {
+			w.changeNode()
+		}
+		for _, id := range w.rangeIDs() {
+			x := allocator.Explain(w.snap[0], id, 0)
+			left := map[base.NodeID]bool{}
+			for _, c := range x.Candidates {
+				if n, ok := w.nodes[c.Node]; ok && n.State != allocator.Left || slices.ContainsFunc(x.Range.Replicas, func(r allocator.Replica) bool { return r.Node == c.Node }) {
+					left[c.Node] = true
+				}
+			}
+			for _, r := range x.Sieve.Rules {
+				for _, n := range r.Excluded {
+					if !left[n] {
+						t.Fatalf("%s is excluded twice: %+v", n, x.Sieve)
+					}
+					delete(left, n)
+				}
+			}
+			if d := x.Decision; len(d.Adds) == 1 && d.Goal != allocator.GoalRequested && !left[d.Adds[0]] {
+				t.Fatalf("the sieve excludes the choice %+v: %+v", d, x.Sieve)
+			}
+			if x.Decision.Goal == allocator.GoalNone && strings.Contains(x.Why, "constraints exclude every node") && (len(left) > 0 || !x.Stuck) {
+				t.Fatalf("%s, but %v pass the sieve, and stuck is %v: %+v", x.Why, left, x.Stuck, x.Sieve)
 			}
 		}
 	})

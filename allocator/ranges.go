@@ -36,7 +36,7 @@ func (s *Snapshot) Put(r Range) {
 	e.id, e.keyspace, e.generation = r.ID, r.Keyspace, r.Generation
 	e.bytes, e.load = max(0, r.Bytes), max(0, int64(r.Load*loadUnit))
 	e.copySeconds = uint32(min(max(0, r.CopyTime/time.Second), math.MaxUint32))
-	e.rules = s.ruleOf[r.Keyspace]
+	e.rules = s.rulesFor(e)
 	s.rules[e.rules].ranges++
 	e.leader, e.behind = none, 0
 	for i := range e.n {

@@ -38,6 +38,7 @@ const (
 	reasonNodeOverloaded
 	reasonInFailingZone
 	reasonNoBetter
+	reasonSharesZone
 	reasons
 )
 
@@ -80,8 +81,18 @@ func (w reason) String() string {
 		reasonNodeOverloaded:       "is overloaded",
 		reasonInFailingZone:        "is in a failing zone",
 		reasonNoBetter:             "would violate more constraints, or be closer to the other voters",
+		reasonSharesZone:           "shares a zone with another replica, while a zone fails",
 	}[w]
 }
 
 // passes reports whether the reason is short-lived, so that waiting is better than taking a worse place.
 func (w reason) passes() bool { return w == reasonNodeBusy || w == reasonNodeOverloaded }
+
+// lasts reports whether only an operator or a change of the nodes can remove the reason.
+func (w reason) lasts() bool {
+	switch w {
+	case reasonNoNode, reasonConstraints, reasonUnmet, reasonNoSpace, reasonNoLeader, reasonRequestedUnavailable, reasonRequestedConstraints:
+		return true
+	}
+	return false
+}

@@ -17,16 +17,17 @@ import (
 // It is not safe for concurrent use.
 type Snapshot struct {
 	topology
-	nodes    []node
-	byID     map[base.NodeID]slot
-	entries  []entry
-	free     []row
-	byRange  map[base.RangeID]row
-	extra    map[row]extra
-	inFlight map[row]inFlight
-	policy   Policy
-	rules    []rules // the first is the default
-	ruleOf   map[base.KeyspaceID]int32
+	nodes       []node
+	byID        map[base.NodeID]slot
+	entries     []entry
+	free        []row
+	byRange     map[base.RangeID]row
+	extra       map[row]extra
+	inFlight    map[row]inFlight
+	policy      Policy
+	rules       []rules // the first is the default
+	ruleOf      map[base.KeyspaceID]int32
+	ruleOfRange map[base.RangeID]int32
 	dirtySet
 	effort           effort
 	resumeAt         [buckets]int                  // where the next pass resumes in each bucket
@@ -40,6 +41,7 @@ type Snapshot struct {
 	uncertain        int                // abandoned decisions that may still take effect
 	balanced         uint32             // moves for balance so far
 	version          uint64             // counts changes of what nodes hold
+	quietAt          uint64             // version + 1 after a pass without decisions; 0 once a node has changed
 	leveling         [levels]leveling
 	balanceRound     uint16  // how often balancing has finished, from 1
 	lagging          int     // ranges with a replica that is down or behind
@@ -204,12 +206,17 @@ func (s *Snapshot) SetPolicy(p Policy) {
 		s.ruleOf[k] = int32(len(s.rules))
 		s.rules = append(s.rules, rules{Placement: p.Keyspaces[k]})
 	}
+	s.ruleOfRange = map[base.RangeID]int32{}
+	for _, id := range slices.Sorted(maps.Keys(p.Ranges)) {
+		s.ruleOfRange[id] = int32(len(s.rules))
+		s.rules = append(s.rules, rules{Placement: p.Ranges[id]})
+	}
 	for i := range s.rules {
 		s.rules[i].extend(&s.topology)
 	}
 	for i := range s.entries {
 		e := &s.entries[i]
-		e.rules = s.ruleOf[e.keyspace] // 0 is the index of the default
+		e.rules = s.rulesFor(e)
 		if e.flags&inUse != 0 {
 			s.rules[e.rules].ranges++
 		}
@@ -222,11 +229,15 @@ func (s *Snapshot) SetPolicy(p Policy) {
 	s.retryExhausted()
 }
 
+// rulesFor returns the index of the range's rules: its own, its keyspace's, or 0 for the default.
+func (s *Snapshot) rulesFor(e *entry) int32 { return cmp.Or(s.ruleOfRange[e.id], s.ruleOf[e.keyspace]) }
+
 // Policy returns the policy, with all defaults filled in.
 func (s *Snapshot) Policy() Policy { return s.policy }
 
 // SetNode adds or updates a node. It copies the slices.
 func (s *Snapshot) SetNode(n Node) {
+	s.quietAt = 0
 	at := s.slotOf(n.ID)
 	held := &s.nodes[at]
 	n.Locality, n.Attributes = slices.Clone(n.Locality), slices.Clone(n.Attributes)

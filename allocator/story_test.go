@@ -379,7 +379,7 @@ func (s *story) rest(t *testing.T) {
 }
 
 func (s *story) explain(id base.RangeID) {
-	x := allocator.Explain(s.snap, id)
+	x := allocator.Explain(s.snap, id, 0)
 	if x.InFlight.Goal != allocator.GoalNone {
 		s.out.WriteString("in progress: ")
 		s.decision(x.InFlight)

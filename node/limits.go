@@ -4,6 +4,8 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// passesBytes limits the files with the planner's inputs. A quarter of it holds the largest input that a scheduler keeps.
+	passesBytes = 32 << 20
 	// endTokensTimeout limits the end of all login tokens, which waits for a failed node until it is suspect.
 	endTokensTimeout = time.Minute
 	// stopTimeout limits a graceful stop. Remaining work is then aborted, which is safe.

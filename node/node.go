@@ -30,6 +30,7 @@ import (
 	"github.com/cairndb/cairn/node/ops"
 	"github.com/cairndb/cairn/node/placement"
 	"github.com/cairndb/cairn/node/ranges"
+	"github.com/cairndb/cairn/node/recorder"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/server"
 	"github.com/cairndb/cairn/node/shards"
@@ -74,6 +75,7 @@ type Node struct {
 // member holds the parts that a node runs once it has joined a cluster, in the order of their layers: each uses only those above it in this list.
 type member struct {
 	events      *events.Log
+	passes      *recorder.Recorder // of the planner
 	transport   *transport.GRPC
 	store       *store.Store
 	router      *router.Router
@@ -230,12 +232,13 @@ func (n *Node) newMember() (*member, error) {
 	}
 	m.router = router.New(router.Config{Node: self, CreatedMicros: id.ClusterCreatedUnixMicros, UnixMicros: micros, Logger: log}, m.store, m.transport, n.registry)
 	m.events = events.Open(events.Config{Path: filepath.Join(n.cfg.StoreDir, "events"), Node: self, Incarnation: n.disk.Incarnation(), UnixMicros: micros, Logger: log})
+	m.passes = recorder.Open(recorder.Config{Path: filepath.Join(n.cfg.StoreDir, "passes"), MaxBytes: passesBytes, Logger: log})
 	if m.shards, err = shards.New(shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log}, m.store, m.router, n.registry); err != nil {
 		return nil, err
 	}
 	m.members, err = membership.New(membership.Config{
-		Address: n.cfg.Advertise, Version: n.cfg.Version, StoreDir: n.cfg.StoreDir, UnixMicros: micros, OnServing: n.setServing, OnFinal: n.fail,
-		Database: m.shards, Dial: n.dialMembers(), DialJoiner: membership.DialerWith(n.creds.ToJoiners()), Logger: log,
+		Address: n.cfg.Advertise, Version: n.cfg.Version, StoreDir: n.cfg.StoreDir, UnixMicros: micros, OnServing: n.recordServing(m.events), OnFinal: n.fail,
+		Database: m.shards, Events: m.events, Dial: n.dialMembers(), DialJoiner: membership.DialerWith(n.creds.ToJoiners()), Logger: log,
 	}, n.joiner, n.registry, n.disk, m.store, m.router, m.transport)
 	if err != nil {
 		return nil, err
@@ -254,7 +257,7 @@ func (n *Node) newMember() (*member, error) {
 	m.ranges = ranges.New(ranges.Config{
 		Node: self, UnixMicros: micros, SplitBytes: n.cfg.SplitBytes, SplitQPS: n.cfg.SplitQPS, Logger: log,
 	}, m.store, m.router, m.transport, n.registry, m.shards)
-	m.placement = placement.New(placement.Config{Node: self, Logger: log}, m.store, m.router, m.members, m.shards)
+	m.placement = placement.New(placement.Config{Node: self, Events: m.events, Passes: m.passes, UnixMicros: micros, Logger: log}, m.store, m.router, m.members, m.shards)
 	m.delivery = n.newDelivery(m)
 	m.ops = ops.New(ops.Config{
 		Node: self, Cluster: ops.NewCluster(m.router, nodeStatus{m.members, m, self}), Store: opsStore{m.store, m.shards}, Status: n.server.Status,
@@ -270,13 +273,14 @@ func (n *Node) newMember() (*member, error) {
 // startMember connects the parts, starts them, and lets the server use them.
 func (n *Node) startMember(m *member) error {
 	defer n.member.Store(m) // not before: Stop must not stop parts that are being started
+	observer := newEventObserver(m.events)
 	// These are the only calls that go up, and all parts exist by now.
 	m.transport.Handle(&transport.Handlers{
 		Raft: m.store.HandleRaft, Support: m.store.HandleSupport, Snapshots: m.store.HandleSnapshot, Requests: m.router.ServeRequests,
-		Address: n.registry.LearnAddress, Peers: []transport.PeerObserver{m.store, m.ranges}, Logger: n.cfg.Logger,
+		Address: n.registry.LearnAddress, Peers: []transport.PeerObserver{m.store, m.ranges, observer}, Logger: n.cfg.Logger,
 	})
 	m.store.Observe(store.Observers{
-		Replicas: []store.ReplicaObserver{m.router, m.members, m.leases, m.shards, m.ranges, m.placement, m.ops, n.http},
+		Replicas: []store.ReplicaObserver{m.router, m.members, m.leases, m.shards, m.ranges, m.placement, m.ops, n.http, observer},
 		Applies:  []store.ApplyObserver{m.members, m.authority, m.leases, m.shards, m.ranges, m.placement, m.ops},
 		Events:   m.watches, Gossip: m.members, Hibernated: m.router,
 	})
@@ -308,6 +312,7 @@ func (n *Node) startMember(m *member) error {
 	n.server.Provide(server.Parts{
 		Router: m.router, Leases: m.leases, Watches: m.watches, Keyspaces: m.ranges.Keyspaces(), Members: tokenMembers{m.members, m.authority}, Maintenance: m.maintenance,
 		Operations: m.ops, Store: nodeStore{m.store, m, n.disk}, Shards: m.shards, Events: m.events, Users: m.users, Delivery: m.delivery,
+		Bundle: n.bundleFiles(m),
 	})
 	m.ops.Start() // it asks the server for the status of the cluster
 	return nil
@@ -373,6 +378,7 @@ func (n *Node) Stop(ctx context.Context) error {
 			for _, part := range []interface{ Stop() }{m.placement, m.ranges, m.maintenance, m.users, m.authority, m.members, m.ops, m.delivery, m.watches, m.leases, m.shards, m.store, m.router, m.events} {
 				part.Stop()
 			}
+			m.passes.Close()
 			m.transport.Close()
 		}
 	}()

@@ -41,7 +41,7 @@ const (
 	Kind_KIND_PLACEMENT      Kind = 40 // the scheduler decided, completed or abandoned a change, or a goal is blocked
 	Kind_KIND_ELECTION       Kind = 41 // the node's replica started or stopped leading a range that is not a shard
 	Kind_KIND_HEALTH         Kind = 42 // a node changed its state, lost or regained a peer, or started or stopped serving
-	Kind_KIND_OPERATION      Kind = 43 // an operation started or ended
+	Kind_KIND_OPERATION      Kind = 43 // an operation started, changed or ended, or an operator changed a node or a policy
 	Kind_KIND_SLOW_REQUEST   Kind = 44 // a client's request took long; the event has neither its keys nor its values
 )
 

@@ -12,7 +12,7 @@ import (
 // newDebug returns the commands for diagnosis.
 func newDebug(e env) *cobra.Command {
 	c := &cobra.Command{Use: "debug", Short: "Inspect a node, and check the cluster's consistency"}
-	c.AddCommand(newDebugMetrics(e), newDebugRecords(e), newDebugCheck(e))
+	c.AddCommand(newDebugMetrics(e), newDebugRecords(e), newDebugCheck(e), newDebugBundle(e))
 	return c
 }
 

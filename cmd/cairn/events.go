@@ -17,9 +17,9 @@ import (
 
 // eventFlags are the flags that select events.
 type eventFlags struct {
-	group, shard, node string
-	kinds              []string
-	since              time.Duration
+	group, shard, node, rangeID string
+	kinds                       []string
+	since                       time.Duration
 }
 
 // eventView is the output for an event. Scripts rely on its JSON: fields may only be added.
@@ -30,6 +30,7 @@ type eventView struct {
 	Kind     string  `json:"kind"`
 	Group    string  `json:"group,omitempty"`
 	Shard    *uint32 `json:"shard,omitempty"`
+	Range    uint64  `json:"range,omitempty"`
 	Epoch    uint64  `json:"epoch,omitempty"`
 	Peer     uint64  `json:"peer,omitempty"` // the other node, such as the previous leader
 	Message  string  `json:"message"`
@@ -40,9 +41,9 @@ type eventView struct {
 func newEvents(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "events",
-		Short: "Show leader changes, possible losses, refusals and the audit trail",
+		Short: "Show decisions, leader changes, health changes, slow requests and the audit trail",
 		Long: `Show the events of all nodes, oldest first by the nodes' clocks. Each line has the time, the node, the kind, the shard or group, and details.
-With -o json, each line is a JSON object. A node keeps its latest 20,000 events; a crash may lose the very last ones.
+With -o json, each line is a JSON object. A node keeps at least its latest 20,000 events; a crash may lose the very last ones.
 
 Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 		Example: `  cairn events --since 10m
@@ -52,26 +53,33 @@ Kinds: ` + strings.Join(eventKinds(), ", ") + ".",
 		Args: cobra.NoArgs,
 	}
 	var f eventFlags
-	c.Flags().StringVar(&f.group, "group", "", "only events of the shard group `NAME`")
-	c.Flags().StringVar(&f.shard, "shard", "", "only events of this `SHARD`, such as orders/112")
-	c.Flags().StringVar(&f.node, "node", "", "only events that involve this `NODE`")
-	c.Flags().StringSliceVar(&f.kinds, "kind", nil, "only events of these `KINDS`")
+	f.add(c)
 	c.Flags().DurationVar(&f.since, "since", 0, "only events of the last `DURATION`")
 	limit := c.Flags().Uint32("limit", 100, "show the latest `N` events, at most 5000")
 	follow := c.Flags().BoolP("follow", "f", false, "keep printing new events")
-	c.MarkFlagsMutuallyExclusive("group", "shard")
 	completeFlag(c, "group", completer(e, listShardGroups))
 	completeFlag(c, "shard", completer(e, listShards))
 	completeFlag(c, "node", completer(e, listNodes))
-	completeValues(c, "kind", eventKinds()...)
+	completeFlag(c, "range", completer(e, listRanges))
 	runWithClient(c, e, waitTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		filter, err := f.filter(out.nodes)
+		filter, err := f.filter(out.nodes, time.Now())
 		if err != nil {
 			return err
 		}
 		return printEvents(ctx, e, cl, &clusterpb.ListEventsRequest{Filter: filter, Limit: *limit}, *follow, out)
 	})
 	return c
+}
+
+// add adds the flags, except --since.
+func (f *eventFlags) add(c *cobra.Command) {
+	c.Flags().StringVar(&f.group, "group", "", "only events of the shard group `NAME`")
+	c.Flags().StringVar(&f.shard, "shard", "", "only events of this `SHARD`, such as orders/112")
+	c.Flags().StringVar(&f.node, "node", "", "only events that involve this `NODE`")
+	c.Flags().StringSliceVar(&f.kinds, "kind", nil, "only events of these `KINDS`")
+	c.Flags().StringVar(&f.rangeID, "range", "", "only events of the range `ID`, such as r104")
+	c.MarkFlagsMutuallyExclusive("group", "shard")
+	completeValues(c, "kind", eventKinds()...)
 }
 
 // eventKinds returns the names of the kinds.
@@ -86,9 +94,12 @@ func kindString(k eventpb.Kind) string {
 	return strings.ReplaceAll(enumString("KIND_", k.String()), "_", "-")
 }
 
-func (f *eventFlags) filter(names *nodeDirectory) (*eventpb.Filter, error) {
+func (f *eventFlags) filter(names *nodeDirectory, now time.Time) (*eventpb.Filter, error) {
 	out := &eventpb.Filter{Group: f.group}
-	var shardErr, nodeErr, kindErr error
+	var shardErr, nodeErr, rangeErr, kindErr error
+	if f.rangeID != "" {
+		out.RangeId, rangeErr = parseID(f.rangeID, "r", "range")
+	}
 	if f.shard != "" {
 		out.Shard = new(uint32)
 		out.Group, *out.Shard, shardErr = parseShard(f.shard)
@@ -103,9 +114,9 @@ func (f *eventFlags) filter(names *nodeDirectory) (*eventpb.Filter, error) {
 		}
 	}
 	if f.since != 0 {
-		out.SinceUnixMicros = time.Now().Add(-f.since.Abs()).UnixMicro()
+		out.SinceUnixMicros = now.Add(-f.since.Abs()).UnixMicro()
 	}
-	return out, joinUsageErrors(shardErr, nodeErr, kindErr)
+	return out, joinUsageErrors(shardErr, nodeErr, rangeErr, kindErr)
 }
 
 // printEvents prints the requested events. With follow it polls for more until ctx ends, also across a restart of the node.
@@ -138,9 +149,13 @@ func printEvents(ctx context.Context, e env, cl clusterpb.ClusterClient, req *cl
 	}
 }
 
+func eventTime(unixMicros int64) string {
+	return time.UnixMicro(unixMicros).UTC().Format("2006-01-02T15:04:05.000Z")
+}
+
 func (p printer) eventView(e *eventpb.Event) eventView {
-	return eventView{Time: time.UnixMicro(e.UnixMicros).UTC().Format("2006-01-02T15:04:05.000Z"), Node: e.NodeId, NodeName: p.nodes.name(e.NodeId),
-		Kind: kindString(e.Kind), Group: e.Group, Shard: e.Shard, Epoch: e.Epoch, Peer: e.PeerNodeId, Message: p.nodes.withNames(e.Message),
+	return eventView{Time: eventTime(e.UnixMicros), Node: e.NodeId, NodeName: p.nodes.name(e.NodeId),
+		Kind: kindString(e.Kind), Group: e.Group, Shard: e.Shard, Range: e.RangeId, Epoch: e.Epoch, Peer: e.PeerNodeId, Message: p.nodes.withNames(e.Message),
 		Caller: e.Caller, Address: e.CallerAddress}
 }
 
@@ -157,6 +172,8 @@ func (p printer) events(events []*eventpb.Event) error {
 		subject, detail := orDash(v.Group), oneLine(v.Message)
 		if v.Shard != nil {
 			subject = shardName(v.Group, *v.Shard)
+		} else if v.Range != 0 {
+			subject = fmt.Sprintf("r%d", v.Range)
 		}
 		if v.Peer != 0 && e.Kind == eventpb.Kind_KIND_LEADER_CHANGED {
 			detail += " from " + p.nodes.name(v.Peer)

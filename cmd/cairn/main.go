@@ -112,6 +112,7 @@ failed, and stores the cluster's metadata in a replicated store. Clients of etcd
 	})
 	root.SetVersionTemplate("cairn {{.Version}}\n")
 	root.AddCommand(newStart(e), newInit(e), newStatus(e), newKeyspace(e), newShardGroup(e), newShard(e), newNode(e), newRange(e), newOp(e), newEvents(e),
+		newWhatIf(e), newReplay(e),
 		newConfig(e), newRestart(e), newUpgrade(e), newPolicy(e), newSnapshot(e), newRecover(e), newSim(e), newDebug(e), newDemo(e), newVersion(e))
 	root.AddCommand(newUser(e), newToken(e), newCA(e), newCert(e))
 	disableFileCompletion(root)

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/policy"
 )
 
@@ -27,24 +29,70 @@ their own number of replicas.`,
 	return c
 }
 
+// policyScope is the flags that select the policy of the cluster, a keyspace or a shard.
+type policyScope struct{ keyspace, shard string }
+
+func addPolicyScope(c *cobra.Command, e env, action string) *policyScope {
+	s := new(policyScope)
+	c.Flags().StringVar(&s.keyspace, "keyspace", "", action+" the keyspace `NAME` (default: the cluster)")
+	c.Flags().StringVar(&s.shard, "shard", "", action+" one `SHARD`, such as orders/112")
+	c.MarkFlagsMutuallyExclusive("keyspace", "shard")
+	completeFlag(c, "keyspace", completer(e, listAllKeyspaces))
+	completeFlag(c, "shard", completer(e, listShards))
+	return s
+}
+
+func (s *policyScope) name() string { return cmp.Or(s.shard, s.keyspace) }
+
+func (s *policyScope) get(ctx context.Context, cl clusterpb.ClusterClient) (*clusterpb.GetPolicyRequest, *clusterpb.GetPolicyResponse, error) {
+	req := &clusterpb.GetPolicyRequest{Keyspace: s.keyspace}
+	if s.shard != "" {
+		group, n, err := parseShard(s.shard)
+		if err != nil {
+			return nil, nil, joinUsageErrors(err)
+		}
+		// A node of an older version would ignore the shard, and apply the request to its whole group.
+		v, err := cl.GetClusterVersion(ctx, &clusterpb.GetClusterVersionRequest{})
+		if err := cmp.Or(err, base.ClusterVersion(v.GetVersion()).Require(base.VersionShardPolicies)); err != nil {
+			return nil, nil, err
+		}
+		req.Keyspace, req.Shard = group, &n
+	}
+	resp, err := cl.GetPolicy(ctx, req)
+	return req, resp, err
+}
+
+// change returns the stored policy, and the request that applies assignments of the form KEY=VALUE to it.
+func (s *policyScope) change(ctx context.Context, cl clusterpb.ClusterClient, assignments []string) (*metapb.PolicyRecord, *clusterpb.SetPolicyRequest, error) {
+	asked, now, err := s.get(ctx, cl)
+	if err != nil {
+		return nil, nil, err
+	}
+	req := &clusterpb.SetPolicyRequest{Keyspace: asked.Keyspace, Shard: asked.Shard, Policy: proto.CloneOf(now.Stored)}
+	var problems []error
+	for _, a := range assignments {
+		problems = append(problems, policy.Set(req.Policy, a))
+	}
+	return now.Stored, req, joinUsageErrors(problems...)
+}
+
 func newPolicyShow(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "show",
 		Short: "Show a policy",
-		Long:  `Show the policy of the cluster or of a keyspace. SET is "yes" if the value was set there, and "no" if it is inherited or a default.`,
+		Long:  `Show the policy of the cluster, a keyspace or a shard. SET is "yes" if the value was set there, and "no" if it is inherited or a default.`,
 		Example: `  cairn policy show
   cairn policy show --keyspace shards
   cairn policy show -o json | jq -r .values.failed_after.value`,
 		Args: cobra.NoArgs,
 	}
-	ks := c.Flags().String("keyspace", "", "show the policy of the keyspace `NAME` (default: of the cluster)")
-	completeFlag(c, "keyspace", completer(e, listAllKeyspaces))
+	scope := addPolicyScope(c, e, "show the policy of")
 	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		resp, err := cl.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: *ks})
+		_, resp, err := scope.get(ctx, cl)
 		if err != nil {
 			return err
 		}
-		return out.policy(*ks, resp.Stored, resp.Effective)
+		return out.policy(scope.name(), resp.Stored, resp.Effective)
 	})
 	return c
 }
@@ -61,7 +109,8 @@ func newPolicySet(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "set KEY=VALUE…",
 		Short: "Change a policy",
-		Long: `Change the policy of the cluster or of a keyspace. The keys of one command change atomically. KEY=default resets a key.
+		Long: `Change the policy of the cluster, a keyspace or a shard. The keys of one command change atomically. KEY=default resets a key.
+A shard can have its own constraints and leaders, which replace those of its group.
 
 ` + keys.String() + `
 A constraint is + (required), - (forbidden) or ~ (preferred), followed by a locality tier (region=eu) or an attribute (ssd), and optionally by the
@@ -69,34 +118,27 @@ number of replicas that it applies to (:2; default: all). A policy that the curr
 only in part, the command prints a warning.`,
 		Example: `  cairn policy set failed_after=10m snapshot_rate=32MiB
   cairn policy set --keyspace shards replicas=5 constraints=+region=eu:3,-zone=a,~ssd --dry-run
-  cairn policy set --keyspace shards constraints=default`,
+  cairn policy set --keyspace shards constraints=default
+  cairn policy set --shard orders/112 constraints=+dedicated`,
 		Args: cobra.MinimumNArgs(1),
 	}
-	ks := c.Flags().String("keyspace", "", "change the policy of the keyspace `NAME` (default: of the cluster)")
-	completeFlag(c, "keyspace", completer(e, listAllKeyspaces))
+	scope := addPolicyScope(c, e, "change the policy of")
 	c.ValidArgsFunction = policyKeys
 	dry := dryRunFlag(c)
 	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		now, err := cl.GetPolicy(ctx, &clusterpb.GetPolicyRequest{Keyspace: *ks})
+		before, req, err := scope.change(ctx, cl, args)
 		if err != nil {
 			return err
 		}
-		p := proto.CloneOf(now.Stored)
-		var problems []error
-		for _, a := range args {
-			problems = append(problems, policy.Set(p, a))
-		}
-		if err := joinUsageErrors(problems...); err != nil {
-			return err
-		}
-		resp, err := cl.SetPolicy(ctx, &clusterpb.SetPolicyRequest{Keyspace: *ks, Policy: p, DryRun: *dry})
+		req.DryRun = *dry
+		resp, err := cl.SetPolicy(ctx, req)
 		if err != nil {
 			return err
 		}
 		for _, w := range resp.Warnings {
 			fmt.Fprintf(e.err, "warning: %s\n", w)
 		}
-		return out.policyChange(*ks, now.Stored, resp.Policy, resp.Warnings, *dry)
+		return out.policyChange(scope.name(), before, resp.Policy, resp.Warnings, *dry)
 	})
 	return c
 }
@@ -106,6 +148,7 @@ type policyView struct {
 	Keyspace   string               `json:"keyspace"` // empty: the policy of the cluster
 	Generation uint64               `json:"generation"`
 	Values     map[string]policyKey `json:"values"`
+	Shards     []uint32             `json:"shards,omitempty"` // those with their own policy
 }
 
 type policyKey struct {
@@ -128,7 +171,13 @@ func (p printer) policy(ks string, stored, effective *metapb.PolicyRecord) error
 		v.Values[k.Name] = policyKey{value, set}
 		rows = append(rows, []string{k.Name, orDash(value), yesNo(set), k.About})
 	}
-	return p.rows(v, rows)
+	for _, s := range stored.GetShards() {
+		v.Shards = append(v.Shards, s.Shard)
+	}
+	if err := p.rows(v, rows); err != nil || p.json || len(v.Shards) == 0 {
+		return err
+	}
+	return p.value(nil, "\nshards with their own policy: %s (cairn policy show --shard %s)\n", strings.Trim(fmt.Sprint(v.Shards), "[]"), shardName(ks, v.Shards[0]))
 }
 
 // policyChangeView is the output of a policy change. Scripts rely on its JSON: fields may only be added.

@@ -129,22 +129,30 @@ for a replica:
   REPLICA       whether the node has a replica of the range
   ELIGIBLE      whether it may have one
   SCORE         lower is better
-  FOR, AGAINST  reasons for the score and the eligibility`,
+  FOR, AGAINST  reasons for the score and the eligibility
+
+The second table lists the planner's rules for moving one replica, and the nodes that each rule excludes first. The rule that leaves no node is the
+reason why the replica stays.`,
 		Example: `  cairn range why r104
   cairn range why r104 -o json | jq '.candidates[] | select(.allowed)'`,
 		Args: cobra.ExactArgs(1),
 	}
-	resolve := s.adapt(c, e)
+	resolve, from := s.adapt(c, e), c.Flags().String("from", "", "list the rules for leaving this `NODE` (default: the one that would be left first)")
+	completeFlag(c, "from", completer(e, listNodes))
 	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
-		id, err := resolve(ctx, cl, args)
-		if err != nil {
-			return joinUsageErrors(err)
+		req := new(clusterpb.ExplainRangeRequest)
+		var rangeErr, nodeErr error
+		if req.RangeId, rangeErr = resolve(ctx, cl, args); *from != "" {
+			req.FromNode, nodeErr = out.nodes.parse(*from)
 		}
-		resp, err := cl.ExplainRange(ctx, &clusterpb.ExplainRangeRequest{RangeId: id})
+		if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
+			return err
+		}
+		resp, err := cl.ExplainRange(ctx, req)
 		if err != nil {
 			return err
 		}
-		return out.explanation(id, resp)
+		return out.explanation(req.RangeId, resp)
 	})
 	return c
 }
@@ -166,6 +174,15 @@ type whyView struct {
 	InProgress string          `json:"under_way"` // the current change, and what it waits for
 	Candidates []candidateView `json:"candidates"`
 	Advice     []string        `json:"advice"`
+	Stuck      bool            `json:"stuck"` // it needs a change that waiting will not make possible
+	From       uint64          `json:"from"`  // the node whose replica the sieve seeks a place for; 0: for an additional one
+	Sieve      []ruleView      `json:"sieve"`
+}
+
+type ruleView struct {
+	Name     string   `json:"name"`
+	Text     string   `json:"text"`
+	Excluded []uint64 `json:"excluded"`
 }
 
 type candidateView struct {
@@ -180,7 +197,10 @@ type candidateView struct {
 func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse) error {
 	x := resp.Explanation
 	v := whyView{Range: id, Generation: x.GetRange().GetGeneration(), Scheduler: resp.Scheduler, Decision: x.GetDecision(), Reason: x.GetReason(), Goal: x.GetGoal(),
-		InProgress: x.GetUnderWay(), Candidates: []candidateView{}, Advice: append([]string{}, x.GetAdvice()...)}
+		InProgress: x.GetUnderWay(), Candidates: []candidateView{}, Advice: append([]string{}, x.GetAdvice()...), Stuck: x.GetStuck(), From: x.GetFromNode(), Sieve: []ruleView{}}
+	for _, r := range x.GetSieve() {
+		v.Sieve = append(v.Sieve, ruleView{r.Name, r.Text, append([]uint64{}, r.Excluded...)})
+	}
 	for _, c := range x.GetCandidates() {
 		v.Candidates = append(v.Candidates, candidateView{Node: c.NodeId, Holds: c.Holds, Allowed: c.Allowed, Score: c.Score,
 			InFavour: append([]string{}, c.InFavour...), Against: append([]string{}, c.Against...)})
@@ -218,6 +238,9 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse) er
 			return err
 		}
 	}
+	if err := p.sieve(&v); err != nil {
+		return err
+	}
 	for i, a := range v.Advice {
 		blankLine := ""
 		if i == 0 {
@@ -228,6 +251,22 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse) er
 		}
 	}
 	return nil
+}
+
+// sieve prints the rules of an explanation. A scheduler of an older version returns none.
+func (p printer) sieve(v *whyView) error {
+	if len(v.Sieve) == 0 {
+		return nil
+	}
+	head := "A NODE CAN TAKE ANOTHER REPLICA IF IT"
+	if v.From != 0 {
+		head = "A NODE CAN REPLACE " + p.nodes.name(v.From) + " IF IT"
+	}
+	rows := [][]string{nil, {head, "EXCLUDED"}}
+	for _, r := range v.Sieve {
+		rows = append(rows, []string{r.Text, orDash(p.nodes.list(r.Excluded))})
+	}
+	return p.rows(nil, rows)
 }
 
 // rank orders nodes with a replica first, then eligible ones.

@@ -103,6 +103,11 @@ func newShardShow(e env) *cobra.Command {
 			return err
 		}
 		filter := &eventpb.Filter{Group: group, Shard: &n, SinceUnixMicros: resp.Group.GetRecord().GetCreatedUnixMicros()}
+		for k := range eventpb.Kind_name {
+			if kind := eventpb.Kind(k); kind != eventpb.Kind_KIND_PLACEMENT { // each move has several, which would displace the others
+				filter.Kinds = append(filter.Kinds, kind)
+			}
+		}
 		events, err := cl.ListEvents(ctx, &clusterpb.ListEventsRequest{Filter: filter, Limit: shownEvents})
 		if err != nil {
 			return err

@@ -22,6 +22,8 @@ var (
 	VersionRollouts = Version{0, 2}
 	// VersionSecurity allows users, roles and certificates. An older node would ignore them, and serve every caller.
 	VersionSecurity = Version{0, 2}
+	// VersionShardPolicies allows policies for single shards. An older scheduler would ignore them, and move the shard back.
+	VersionShardPolicies = Version{0, 2}
 )
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)

@@ -22,30 +22,54 @@ func GoalName(g allocator.Goal) string {
 	return names[min(int(g), len(names)-1)]
 }
 
-// Explain returns what would be decided for a range now, why, and what is in flight for it. It returns nil for an unknown range.
-func (s *Scheduler) Explain(id base.RangeID) *metapb.Explanation {
+// Explain returns what would be decided for a range now, why, and what is in flight for it. It returns nil for an unknown range. See
+// allocator.Explain for from.
+func (s *Scheduler) Explain(id base.RangeID, from base.NodeID) *metapb.Explanation {
 	r := s.ranges[id]
 	if r == nil {
 		return nil
 	}
-	x := allocator.Explain(s.snap, id)
-	out := &metapb.Explanation{Range: proto.CloneOf(r.desc), Reason: x.Why, Advice: x.Advice}
-	if x.Decision.Goal != allocator.GoalNone {
-		out.Decision, out.Reason, out.Goal = describe(&x.Decision), x.Decision.Reason, GoalName(x.Decision.Goal)
-	}
+	out := Explain(s.snap, r.desc, from)
 	if !s.Ready() {
 		out.Advice = append(out.Advice, "ask again in a few seconds: the scheduler of this range has just started and lacks some facts")
-	}
-	for _, w := range x.Withheld {
-		out.Advice = append(out.Advice, GoalName(w.Goal)+": "+w.Reason)
-	}
-	for _, c := range x.Candidates {
-		out.Candidates = append(out.Candidates, candidate(r.desc, &c))
 	}
 	if e := s.ledger[id]; e != nil {
 		out.UnderWay = s.say(e)
 	}
 	return out
+}
+
+// Explain returns the result of allocator.Explain as a message.
+func Explain(snap *allocator.Snapshot, d *metapb.RangeDescriptor, from base.NodeID) *metapb.Explanation {
+	x := allocator.Explain(snap, base.RangeID(d.RangeId), from)
+	out := &metapb.Explanation{Range: proto.CloneOf(d), Reason: x.Why, Advice: x.Advice, Stuck: x.Stuck, FromNode: uint64(x.Sieve.From)}
+	if x.Decision.Goal != allocator.GoalNone {
+		out.Decision, out.Reason, out.Goal = Describe(&x.Decision), x.Decision.Reason, GoalName(x.Decision.Goal)
+	}
+	for _, w := range x.Withheld {
+		out.Advice = append(out.Advice, GoalName(w.Goal)+": "+w.Reason)
+	}
+	for _, c := range x.Candidates {
+		out.Candidates = append(out.Candidates, candidate(d, &c))
+	}
+	for _, r := range x.Sieve.Rules {
+		rule := &metapb.SieveRule{Name: r.Name, Text: r.Text, Excluded: numbers(r.Excluded)}
+		if k, group := r.Constraint, d.Shard.GetGroup(); k != nil && k.Value == agentAttribute(group) {
+			rule.Text = "has a storage agent for " + group
+		} else if k != nil {
+			rule.Constraint = k.String()
+		}
+		out.Sieve = append(out.Sieve, rule)
+	}
+	return out
+}
+
+// PlannerNodes returns the nodes as a new Scheduler would pass them to its planner.
+func PlannerNodes(records []*metapb.NodeRecord, health []*metapb.NodeHealth, ops []*metapb.Operation) []allocator.Node {
+	s := New(Config{})
+	s.SetOperations(ops)
+	s.SetNodes(records, health)
+	return s.snap.Nodes()
 }
 
 func candidate(m *metapb.RangeDescriptor, c *allocator.Score) *metapb.Candidate {
@@ -94,7 +118,7 @@ func (s *Scheduler) Ready() bool { return s.haveNodes && s.decided }
 
 // say describes an entry in one line.
 func (s *Scheduler) say(e *entry) string {
-	line := describe(&e.decision)
+	line := Describe(&e.decision)
 	if e.doing != "" {
 		line += "; " + e.doing
 	}

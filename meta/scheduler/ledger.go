@@ -74,7 +74,7 @@ func (s *Scheduler) open(dec allocator.Decision) *entry {
 	}
 	s.ledger[dec.Range] = e
 	s.snap.Begin(dec)
-	s.event(e, Decided, describe(&dec))
+	s.event(e, Decided, Describe(&dec))
 	return e
 }
 
@@ -97,6 +97,9 @@ func (s *Scheduler) close(e *entry) {
 
 func (s *Scheduler) event(e *entry, kind EventKind, what string) {
 	ev := Event{Kind: kind, Range: e.id, Seq: e.seq, Generation: e.decision.Generation, Goal: e.decision.Goal, What: what, Reason: e.decision.Reason}
+	if r := s.ranges[e.id]; r != nil {
+		ev.Descriptor = r.desc
+	}
 	switch kind {
 	case Decided:
 		ev.Scores = e.decision.Scores
@@ -106,8 +109,9 @@ func (s *Scheduler) event(e *entry, kind EventKind, what string) {
 	s.events = append(s.events, ev)
 }
 
-// describe returns the decision as text.
-func describe(dec *allocator.Decision) string {
+// Describe returns the decision as text.
+// Describe returns the change that a decision makes, for operators.
+func Describe(dec *allocator.Decision) string {
 	var parts []string
 	add := func(what string, nodes []base.NodeID) {
 		if len(nodes) > 0 {
@@ -157,7 +161,7 @@ func (s *Scheduler) advance(e *entry) {
 		e.seen, e.moved = r.desc.Generation, s.now
 	}
 	if achieved(r.desc, &e.decision) && (e.decision.Leader == 0 || e.leaderDone || r.leader == e.decision.Leader) {
-		s.end(e, Done, describe(&e.decision))
+		s.end(e, Done, Describe(&e.decision))
 		return
 	}
 	if n := overtaken(e, r); n != 0 {

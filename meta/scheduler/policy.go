@@ -14,12 +14,12 @@ import (
 // of replicas of Cairn's own keyspaces is not inherited.
 func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 	var cluster *metapb.PolicyRecord
-	stored, groups := make(map[base.KeyspaceID]*metapb.PlacementPolicy, len(records)), make(map[base.KeyspaceID]string)
+	stored := make(map[base.KeyspaceID]*metapb.PolicyRecord, len(records))
 	for _, r := range records {
 		if r.GetKeyspaceId() == 0 {
 			cluster = r
 		} else {
-			stored[base.KeyspaceID(r.KeyspaceId)], groups[base.KeyspaceID(r.KeyspaceId)] = r.Placement, r.ShardGroup
+			stored[base.KeyspaceID(r.KeyspaceId)] = r
 		}
 	}
 	c := cluster.GetCluster()
@@ -33,18 +33,33 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 		own := allocator.Placement{FailedAfter: millis(c.GetFailedAfterOwnMillis()), Constraints: p.Default.Constraints, Leaders: p.Default.Leaders}
 		p.Keyspaces[id] = own
 	}
-	for id, m := range stored {
+	for id, r := range stored {
 		placement, own := p.Keyspaces[id]
 		if !own {
 			placement = p.Default
 		}
-		place(&placement, m)
-		if g := groups[id]; g != "" {
-			placement.Constraints = append(slices.Clip(placement.Constraints), allocator.Constraint{Kind: allocator.Required, Value: agentAttribute(g)})
-		}
-		p.Keyspaces[id] = placement
+		place(&placement, r.Placement)
+		p.Keyspaces[id] = withAgent(placement, r.ShardGroup)
 	}
 	p.EnsureDefaults()
+	p.Ranges = make(map[base.RangeID]allocator.Placement)
+	for id, r := range stored {
+		for _, shard := range r.Shards {
+			placement := p.Keyspaces[id]
+			if place(&placement, shard.Placement); len(shard.Placement.GetConstraints()) > 0 {
+				placement = withAgent(placement, r.ShardGroup)
+			}
+			p.Ranges[base.RangeID(shard.RangeId)] = placement
+		}
+	}
+	return p
+}
+
+// withAgent restricts a placement to the nodes with a storage agent for a shard group. Without a group it returns p.
+func withAgent(p allocator.Placement, group string) allocator.Placement {
+	if group != "" {
+		p.Constraints = append(slices.Clip(p.Constraints), allocator.Constraint{Kind: allocator.Required, Value: agentAttribute(group)})
+	}
 	return p
 }
 

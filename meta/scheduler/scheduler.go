@@ -34,6 +34,8 @@ type Config struct {
 	// First means that these ranges never had a scheduler whose assignments could still be in effect. Decisions then start as soon as every
 	// node has reported, so a new cluster gets its replicas at once.
 	First bool
+	// KeepPasses makes the passes of the planner available to TakePass.
+	KeepPasses bool
 }
 
 // Action is a message to send. Exactly one of Reserve, Assign and Report is set.
@@ -71,7 +73,8 @@ func (k EventKind) String() string {
 // Event is a log record of a decision.
 type Event struct {
 	Kind       EventKind
-	Range      base.RangeID // for Held: set if it concerns a single range
+	Range      base.RangeID            // for Held: set if it concerns a single range
+	Descriptor *metapb.RangeDescriptor // of the range, if known; must not be modified
 	Seq        uint64
 	Generation base.Generation // that the decision was valid for
 	Goal       allocator.Goal
@@ -129,6 +132,8 @@ type Scheduler struct {
 	blocked   map[allocator.Goal]blockedGoal
 	queue     []Action // returned by the next Step
 	events    []Event
+	pass      *allocator.Pass // returned by TakePass
+	nextKept  base.Instant    // no pass is kept before
 }
 
 // New returns an empty Scheduler. It decides nothing before SetNodes was called and DecideGrace has passed since the first Step.

@@ -66,7 +66,7 @@ func (s *Scheduler) planSoon() {
 // plan runs the planner and starts its decisions.
 func (s *Scheduler) plan() {
 	s.decided = true
-	decisions, withheld := allocator.Decide(s.snap, s.rand.Uint64(), s.policy.Moves)
+	decisions, withheld := s.decide()
 	s.withheld = withheld
 	unseen := s.snap.Unprocessed() > 0
 	if unseen {

@@ -110,7 +110,7 @@ func (s *story) verb(t *testing.T, c *datadriven.TestData) string {
 		d := parse(t, c.Input)
 		s.w.ranges[base.RangeID(d.RangeId)].desc = d
 	case "why":
-		return explain(s.w.schedulers[0].Explain(base.RangeID(id)))
+		return explain(s.w.schedulers[0].Explain(base.RangeID(id), 0))
 	case "underway":
 		return s.underway()
 	default:

@@ -71,7 +71,7 @@ func (s *Scheduler) withdrawn(e *entry, by base.NodeID, m *rangepb.AssignRespons
 // pauseRange leaves the range alone for as long as the obstacle is expected to last.
 func (s *Scheduler) pauseRange(e *entry) {
 	if e.abandoned.rest > s.now {
-		s.pauses[e.id] = pause{e.abandoned.rest, fmt.Sprintf("%s was abandoned a moment ago: %s", describe(&e.decision), e.abandoned.why)}
+		s.pauses[e.id] = pause{e.abandoned.rest, fmt.Sprintf("%s was abandoned a moment ago: %s", Describe(&e.decision), e.abandoned.why)}
 		s.put(e.id)
 	}
 }

@@ -1,10 +1,12 @@
-// Package events keeps a node's latest events in memory and in a bounded file.
+// Package events keeps a node's latest events in memory and in bounded files.
 //
-// Recording never waits for the disk: a goroutine appends to the file, without syncing. A crash may therefore lose the latest events.
+// Recording never waits for the disk: a goroutine appends to the files, without syncing. A crash may therefore lose the latest events.
 package events
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"log/slog"
 	"slices"
 	"strings"
@@ -16,38 +18,59 @@ import (
 
 // Config configures a Log. All fields are required.
 type Config struct {
-	Path        string
+	Path        string // of the first track's file; the others add a suffix
 	Node        base.NodeID
 	Incarnation base.Incarnation
 	UnixMicros  func() int64
 	Logger      *slog.Logger
 }
 
-// Log holds the latest MaxEvents events of a node. It is safe for concurrent use.
+// Log holds the latest MaxEvents events of each track. It is safe for concurrent use.
 type Log struct {
 	cfg     Config
-	file    file
+	files   [tracks]file
 	pending chan struct{} // capacity 1; wakes the writer
 	ctx     context.Context
 	cancel  context.CancelFunc
 	wg      sync.WaitGroup
 
 	mu     sync.Mutex
-	events []*eventpb.Event // by Seq. Elements are never overwritten, so readers use the slice without the lock
+	events [tracks][]*eventpb.Event // by Seq. Elements are never overwritten, so readers use the slice without the lock
 	seq    uint64
+}
+
+// A track keeps some kinds of events, so that a flood of others does not displace them. Older versions know only the first.
+const (
+	auditTrack = iota // also the events of shards and rollouts
+	healthTrack
+	rangeTrack
+	tracks
+)
+
+func trackOf(k eventpb.Kind) int {
+	switch k {
+	case eventpb.Kind_KIND_HEALTH, eventpb.Kind_KIND_OPERATION, eventpb.Kind_KIND_SLOW_REQUEST:
+		return healthTrack
+	case eventpb.Kind_KIND_PLACEMENT, eventpb.Kind_KIND_ELECTION:
+		return rangeTrack
+	}
+	return auditTrack
 }
 
 // Open reads the events of earlier runs, up to the first damaged record. File errors are only logged: a node must run without its history.
 func Open(cfg Config) *Log {
-	l := &Log{cfg: cfg, file: file{path: cfg.Path}, pending: make(chan struct{}, 1)}
-	l.ctx, l.cancel = context.WithCancel(context.Background())
-	events, err := l.file.load()
-	if err != nil {
-		cfg.Logger.Warn("cannot read all earlier events", "file", cfg.Path, "error", err)
-	}
-	l.events = events[max(0, len(events)-MaxEvents):]
 	// Readers may have seen events that a crash has lost. Their numbers must not be reused.
-	l.seq = max(l.file.seq, uint64(cfg.Incarnation)<<32)
+	l := &Log{cfg: cfg, pending: make(chan struct{}, 1), seq: uint64(cfg.Incarnation) << 32}
+	l.ctx, l.cancel = context.WithCancel(context.Background())
+	for i, suffix := range [tracks]string{healthTrack: "-health", rangeTrack: "-ranges"} {
+		f := &l.files[i]
+		f.path = cfg.Path + suffix
+		events, err := f.load()
+		if err != nil {
+			cfg.Logger.Warn("cannot read all earlier events", "file", f.path, "error", err)
+		}
+		l.events[i], l.seq = events[max(0, len(events)-MaxEvents):], max(l.seq, f.seq)
+	}
 	return l
 }
 
@@ -69,7 +92,8 @@ func (l *Log) Record(e *eventpb.Event) {
 	l.mu.Lock()
 	l.seq++
 	e.NodeId, e.Seq, e.UnixMicros = uint64(l.cfg.Node), l.seq, l.cfg.UnixMicros()
-	l.events = append(l.events[max(0, len(l.events)+1-MaxEvents):], e)
+	track := &l.events[trackOf(e.Kind)]
+	*track = append((*track)[max(0, len(*track)+1-MaxEvents):], e)
 	l.mu.Unlock()
 	select {
 	case l.pending <- struct{}{}:
@@ -80,16 +104,19 @@ func (l *Log) Record(e *eventpb.Event) {
 // Read returns the matching events with a sequence number above after, oldest first, and the value of after for the next call. Callers must not modify
 // the events.
 func (l *Log) Read(f *eventpb.Filter, after uint64) (events []*eventpb.Event, next uint64) {
-	for _, e := range newer(l.all(), after) {
-		after = e.Seq
-		if f == nil || matches(f, e) {
-			events = append(events, e)
+	next = after
+	for _, track := range l.all() {
+		for _, e := range newer(track, after) {
+			if next = max(next, e.Seq); f == nil || Matches(f, e) {
+				events = append(events, e)
+			}
 		}
 	}
-	return events, after
+	slices.SortFunc(events, func(a, b *eventpb.Event) int { return cmp.Compare(a.Seq, b.Seq) })
+	return events, next
 }
 
-func (l *Log) all() []*eventpb.Event {
+func (l *Log) all() [tracks][]*eventpb.Event {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.events
@@ -103,7 +130,10 @@ func (l *Log) write() {
 		case <-l.ctx.Done():
 			stopped = true
 		}
-		err := l.file.save(l.all())
+		var err error
+		for i, track := range l.all() {
+			err = errors.Join(err, l.files[i].save(track))
+		}
 		if err != nil && !failing {
 			l.cfg.Logger.Warn("cannot write events", "file", l.cfg.Path, "error", err)
 		}
@@ -124,10 +154,12 @@ func newer(events []*eventpb.Event, seq uint64) []*eventpb.Event {
 	return events[i:]
 }
 
-func matches(f *eventpb.Filter, e *eventpb.Event) bool {
+// Matches reports whether a filter selects an event.
+func Matches(f *eventpb.Filter, e *eventpb.Event) bool {
 	return (f.Group == "" || f.Group == e.Group) &&
 		(f.Shard == nil || e.Shard != nil && *f.Shard == *e.Shard) &&
 		(f.NodeId == 0 || f.NodeId == e.NodeId || f.NodeId == e.PeerNodeId) &&
+		(f.RangeId == 0 || f.RangeId == e.RangeId) &&
 		(len(f.Kinds) == 0 || slices.Contains(f.Kinds, e.Kind)) &&
 		e.UnixMicros >= f.SinceUnixMicros
 }

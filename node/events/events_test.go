@@ -65,8 +65,23 @@ func TestFileIsBounded(t *testing.T) {
 		run(path, base.Incarnation(i), slices.Repeat([]string{text}, MaxEvents-1)...)
 	}
 	l := open(path, 3)
-	if got := messages(l, nil, 0); l.file.records > 2*MaxEvents || got != "b"+strings.Repeat("c", MaxEvents-1) {
-		t.Errorf("got %d records and %d events (%.5s), want at most %d and the latest %d", l.file.records, len(got), got, 2*MaxEvents, MaxEvents)
+	if got := messages(l, nil, 0); l.files[auditTrack].records > 2*MaxEvents || got != "b"+strings.Repeat("c", MaxEvents-1) {
+		t.Errorf("got %d records and %d events (%.5s), want at most %d and the latest %d", l.files[auditTrack].records, len(got), got, 2*MaxEvents, MaxEvents)
+	}
+}
+
+func TestFloodDoesNotDisplaceOtherKinds(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "events")
+	l := open(path, 1)
+	l.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_HEALTH, Message: "a"})
+	l.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_CALLED, Message: "b"})
+	for range 2 * MaxEvents {
+		l.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_PLACEMENT, Message: "c"})
+	}
+	l.Start()
+	l.Stop()
+	if got := messages(open(path, 2), nil, 0); got != "ab"+strings.Repeat("c", MaxEvents) {
+		t.Errorf("got %d events (%.5s), want a, b and %d times c", len(got), got, MaxEvents)
 	}
 }
 

@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/lineage"
+	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/systable"
@@ -37,6 +38,7 @@ type Config struct {
 	OnServing func(bool)
 	OnFinal   func(error)
 	Database  Database
+	Events    *events.Log // nil: events are discarded
 	// Dial connects to members, and DialJoiner also to nodes that ask to join.
 	Dial, DialJoiner Dialer
 	Logger           *slog.Logger
@@ -107,7 +109,7 @@ func New(cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt
 	}
 	m.monitor, err = NewMonitor(MonitorConfig{
 		Node: d.Node(), Incarnation: d.Incarnation(), Address: cfg.Address, Version: cfg.Version, Cluster: reportingCluster{heartbeatCluster{rt}, m}, Host: m, Now: s.Now,
-		UnixMicros: cfg.UnixMicros, Logger: cfg.Logger,
+		UnixMicros: cfg.UnixMicros, Events: cfg.Events, Logger: cfg.Logger,
 	})
 	if err != nil {
 		return nil, err

@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/systable"
 )
 
@@ -53,6 +54,7 @@ type MonitorConfig struct {
 	Version     string
 	Cluster     HeartbeatCluster
 	Host        Host
+	Events      *events.Log // nil: events are discarded
 
 	Now        func() base.Instant
 	UnixMicros func() int64

@@ -146,7 +146,7 @@ func (m *Monitor) step() (leads bool, err error) {
 	}
 	now := m.cfg.Now()
 	transitions := l.table.Step(now, m.cfg.UnixMicros(), l.policy)
-	l.health = l.table.Health(now)
+	l.health = m.recordSlow(l.health, l.table.Health(now))
 	if len(transitions) > 0 && !l.writing {
 		l.writing = true
 		m.wg.Go(func() {
@@ -189,5 +189,6 @@ func (m *Monitor) write(t *liveness.Transition) {
 		}
 		m.cfg.Logger.Log(m.ctx, level, "node state changed", "node", id, "event", t.Event, "from", liveness.StateName(t.Before.State), "to", liveness.StateName(after.State),
 			"reason", t.Reason, "generation", after.Generation, "epoch", after.Epoch)
+		m.record(after.NodeId, "is "+liveness.StateName(after.State), t.Reason)
 	}
 }

@@ -204,12 +204,20 @@ func (c *cluster) mayRemove(n *metapb.NodeRecord, force bool) error {
 }
 
 // checkPolicy rejects required and forbidden constraints that the present nodes cannot satisfy. Preferences that they cannot satisfy are warnings.
-func (c *cluster) checkPolicy(ks base.KeyspaceID, p *metapb.PolicyRecord) (warnings []string, err error) {
-	all := slices.DeleteFunc(slices.Clone(c.stored), func(o *metapb.PolicyRecord) bool { return o.KeyspaceId == p.KeyspaceId })
-	full := scheduler.Policies(append(all, p))
+func (c *cluster) checkPolicy(scope policyScope, p *metapb.PolicyRecord) (warnings []string, err error) {
+	full := c.policyWith(p)
 	want := full.Default
-	if own, ok := full.Keyspaces[ks]; ok {
+	if own, ok := full.Keyspaces[scope.keyspace]; ok {
 		want = own
+	}
+	if own, ok := full.Ranges[scope.rangeID]; ok {
+		want = own
+	}
+	for _, shard := range p.Shards { // a shard's constraints may count more replicas than the group is to have
+		own := full.Ranges[base.RangeID(shard.RangeId)]
+		if err := own.Validate(); err != nil {
+			return nil, refuse(fmt.Sprintf("shard %s/%d: %v", p.ShardGroup, shard.Shard, err), fmt.Sprintf("change it with cairn policy set --shard %s/%d", p.ShardGroup, shard.Shard))
+		}
 	}
 	if p.ShardGroup != "" {
 		if err := c.checkAgents(p.ShardGroup, want.Replicas); err != nil {
@@ -228,6 +236,12 @@ func (c *cluster) checkPolicy(ks base.KeyspaceID, p *metapb.PolicyRecord) (warni
 		return nil, refuse("the nodes of the cluster cannot satisfy the policy: "+strings.Join(wrong, "; "), "the nodes have "+c.localities()+"; add nodes first, require fewer replicas, or use a preference (~)")
 	}
 	return allocator.CheckPlacement(s, want), nil
+}
+
+// policyWith returns the effective policy if p replaced the stored record of its keyspace.
+func (c *cluster) policyWith(p *metapb.PolicyRecord) allocator.Policy {
+	others := slices.DeleteFunc(slices.Clone(c.stored), func(o *metapb.PolicyRecord) bool { return o.KeyspaceId == p.KeyspaceId })
+	return scheduler.Policies(append(others, p))
 }
 
 // localities lists the localities and attributes of the nodes, with the number of nodes for each.

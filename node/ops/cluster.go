@@ -29,7 +29,7 @@ type Cluster interface {
 	// Report requests the sizes of the ranges that a node leads.
 	Report(ctx context.Context, node base.NodeID, req *rangepb.ReportRequest) (*rangepb.ReportResponse, error)
 	// Explain asks the scheduler of a range for its decision, and returns it with the scheduler's node.
-	Explain(ctx context.Context, d *metapb.RangeDescriptor) (*metapb.Explanation, base.NodeID, error)
+	Explain(ctx context.Context, d *metapb.RangeDescriptor, from base.NodeID) (*metapb.Explanation, base.NodeID, error)
 	// Health returns the known health of the nodes. Some may be missing.
 	Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration)
 }
@@ -54,14 +54,14 @@ func (c remoteCluster) Report(ctx context.Context, node base.NodeID, req *rangep
 }
 
 // Explain implements Cluster. The scheduler of a range runs on the leader of the index range that lists it, and that of root on root's own leader.
-func (c remoteCluster) Explain(ctx context.Context, d *metapb.RangeDescriptor) (out *metapb.Explanation, by base.NodeID, err error) {
+func (c remoteCluster) Explain(ctx context.Context, d *metapb.RangeDescriptor, from base.NodeID) (out *metapb.Explanation, by base.NodeID, err error) {
 	index, key := base.KeyspaceRoot, []byte(nil)
 	if ks, ok := route.IndexKeyspace(base.KeyspaceID(d.KeyspaceId)); ok {
 		index, key = ks, route.DescriptorKey(d)
 	}
 	err = c.OnLeader(ctx, index, key, func(ctx context.Context, l router.Leader) error {
 		by = l.Node
-		resp, err := nodepb.NewSchedulerClient(l.Conn).Explain(ctx, &nodepb.ExplainRequest{IndexRangeId: l.Range.RangeId, Descriptor_: d})
+		resp, err := nodepb.NewSchedulerClient(l.Conn).Explain(ctx, &nodepb.ExplainRequest{IndexRangeId: l.Range.RangeId, Descriptor_: d, FromNode: uint64(from)})
 		out = resp.GetExplanation()
 		return err
 	})

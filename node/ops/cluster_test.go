@@ -29,7 +29,7 @@ func TestExplainAsksSchedulerOfRange(t *testing.T) {
 	for id, index := range map[base.RangeID]base.RangeID{
 		base.RangeRoot: base.RangeRoot, base.RangeMeta: base.RangeRoot, base.RangeSys: base.RangeMeta, base.RangeDefault: base.RangeMeta,
 	} {
-		e, by, err := NewCluster(c.Nodes[2].Router, nil).Explain(c.Context(), routertest.FirstRange(id))
+		e, by, err := NewCluster(c.Nodes[2].Router, nil).Explain(c.Context(), routertest.FirstRange(id), 0)
 		if err != nil || by != 1 || e.Reason != index.String() {
 			t.Errorf("%s is explained by the leader of %v on %s, %v; want that of %s on n1", id, e, by, err, index)
 		}

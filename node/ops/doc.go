@@ -42,6 +42,8 @@ type Config struct {
 type Manager struct {
 	cfg Config
 
+	forecasting chan struct{} // capacity 1; held by WhatIf
+
 	wake   chan struct{} // capacity 1
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -67,7 +69,7 @@ func New(cfg Config) *Manager {
 	}
 	cfg.Settle = cmp.Or(cfg.Settle, operation.OperationSettle)
 	ctx, cancel := context.WithCancel(context.Background())
-	return &Manager{cfg: cfg, wake: make(chan struct{}, 1), ctx: ctx, cancel: cancel, changed: make(chan struct{})}
+	return &Manager{cfg: cfg, forecasting: make(chan struct{}, 1), wake: make(chan struct{}, 1), ctx: ctx, cancel: cancel, changed: make(chan struct{})}
 }
 
 // Start starts the loop that drives operations while this node leads `sys`.

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
@@ -133,6 +134,14 @@ func (m *Manager) countEnded(op *metapb.Operation) {
 	}
 	if !operation.Active(op) {
 		m.cfg.Logger.Info("operation ended", "id", op.OpId, "what", operation.Describe(op), "state", operation.State(op.State), "outcome", op.Outcome)
+		m.record(op, strings.TrimSuffix(operation.State(op.State)+": "+op.Outcome, ": "))
+	}
+}
+
+// record records an event of an operation. Rollouts record their steps themselves.
+func (m *Manager) record(op *metapb.Operation, what string) {
+	if op.Kind != metapb.OperationKind_OPERATION_KIND_ROLLOUT {
+		m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_OPERATION, RangeId: op.RangeId, Message: fmt.Sprintf("operation %d (%s): %s", op.OpId, operation.Describe(op), what)})
 	}
 }
 
@@ -281,7 +290,7 @@ func (m *Manager) rangeSize(ctx context.Context, d *metapb.RangeDescriptor) int6
 
 // delayReason returns the scheduler's reason for not moving a range.
 func (m *Manager) delayReason(ctx context.Context, id uint64) string {
-	e, _, err := m.Explain(ctx, base.RangeID(id))
+	e, _, err := m.Explain(ctx, base.RangeID(id), 0)
 	if err != nil {
 		return "cannot get the reason from the scheduler: " + err.Error()
 	}
@@ -294,8 +303,8 @@ func (m *Manager) delayReason(ctx context.Context, id uint64) string {
 	return strings.TrimPrefix(e.Reason, "waiting because ")
 }
 
-// Explain returns what the range's scheduler would decide now, and the scheduler's node.
-func (m *Manager) Explain(ctx context.Context, id base.RangeID) (*metapb.Explanation, base.NodeID, error) {
+// Explain returns what the range's scheduler would decide now, and the scheduler's node. See allocator.Explain for from.
+func (m *Manager) Explain(ctx context.Context, id base.RangeID, from base.NodeID) (*metapb.Explanation, base.NodeID, error) {
 	d, err := m.FindRange(ctx, id)
 	if err != nil {
 		return nil, 0, err
@@ -303,5 +312,5 @@ func (m *Manager) Explain(ctx context.Context, id base.RangeID) (*metapb.Explana
 	if d == nil {
 		return nil, 0, noRange(id)
 	}
-	return m.cfg.Cluster.Explain(ctx, d)
+	return m.cfg.Cluster.Explain(ctx, d, from)
 }

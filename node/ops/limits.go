@@ -4,6 +4,9 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// forecastTime limits the planning for one what-if question, which any viewer may ask. forecastRanges keeps the response below gRPC's 4 MiB.
+	forecastTime   = 2 * time.Second
+	forecastRanges = 10_000
 	// transferPoll is the interval at which a leadership transfer requested by an operator is checked. A transfer takes two messages and a sync.
 	transferPoll = 20 * time.Millisecond
 	// StatusTimeout limits the status request to one node, and StatusFanout the number of parallel ones.

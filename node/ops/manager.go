@@ -4,10 +4,12 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
@@ -84,6 +86,8 @@ func (m *Manager) Begin(ctx context.Context, asked *metapb.Operation, dryRun boo
 	}
 	if dryRun && fresh {
 		op.OpId = 0 // no operation was created
+	} else if fresh {
+		m.record(op, "started")
 	}
 	m.cfg.Logger.Info("operation", "id", op.OpId, "what", operation.Describe(op), "dry_run", dryRun)
 	return op, steps, nil
@@ -99,6 +103,7 @@ func (m *Manager) Change(ctx context.Context, id uint64, change clusterpb.Operat
 	if f == nil {
 		return nil, &base.Refused{For: base.RefusedMalformed, Reason: "unknown change of an operation", Instead: "cancel, pause or resume it"}
 	}
+	changed := false
 	err = m.change(ctx, func(r *records, t *systable.Txn) (bool, error) {
 		if op, err = r.operation(id); err != nil {
 			return false, err
@@ -112,10 +117,13 @@ func (m *Manager) Change(ctx context.Context, id uint64, change clusterpb.Operat
 		if err != nil || c.Nothing() {
 			return false, err
 		}
-		op = c.Op
+		op, changed = c.Op, !dryRun
 		r.add(t, c)
-		return !dryRun, nil
+		return changed, nil
 	})
+	if err == nil && changed {
+		m.record(op, operation.State(op.State))
+	}
 	return op, err
 }
 
@@ -161,6 +169,10 @@ func (m *Manager) ChangeNode(ctx context.Context, req *clusterpb.ChangeNodeReque
 		return (rec != old || ended) && !req.DryRun, nil
 	})
 	if err == nil {
+		if !req.DryRun {
+			what := strings.ToLower(strings.TrimPrefix(req.Change.String(), "NODE_CHANGE_"))
+			m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_OPERATION, PeerNodeId: req.NodeId, Message: what + " " + base.NodeID(req.NodeId).String()})
+		}
 		m.cfg.Logger.Info("node changed by an operator", "node", base.NodeID(req.NodeId), "change", req.Change, "dry_run", req.DryRun)
 	}
 	return rec, err

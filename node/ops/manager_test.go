@@ -270,7 +270,7 @@ func TestAmbiguousWriteIsNotRepeated(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.vague = 1
-	if set, _, err := m.SetPolicy(t.Context(), "", p, false); err != nil || set.Generation != 1 {
+	if set, _, err := m.SetPolicy(t.Context(), &clusterpb.SetPolicyRequest{Policy: p}); err != nil || set.Generation != 1 {
 		t.Errorf("SetPolicy: got %v, error %v; want generation 1", set, err)
 	}
 	if ops, err := m.List(t.Context(), true); err != nil || len(ops) != 1 {
@@ -416,7 +416,7 @@ func TestPolicies(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		_, warnings, err := m.SetPolicy(ctx, ks, p, false)
+		_, warnings, err := m.SetPolicy(ctx, &clusterpb.SetPolicyRequest{Keyspace: ks, Policy: p})
 		return warnings, err
 	}
 	if warnings, err := set("", 0, "failed_after=2m", "constraints=+zone=z1:1"); err != nil || len(warnings) > 0 {
@@ -437,11 +437,11 @@ func TestPolicies(t *testing.T) {
 	if _, err := set("x", 0, "replicas=3"); err == nil || !strings.Contains(err.Error(), "keyspace x does not exist") {
 		t.Errorf("policy for an unknown keyspace: got error %v, want one with \"keyspace x does not exist\"", err)
 	}
-	stored, effective, err := m.Policy(ctx, "shards")
+	stored, effective, err := m.Policy(ctx, &clusterpb.GetPolicyRequest{Keyspace: "shards"})
 	if err != nil || stored.Generation != 2 || effective.Placement.Replicas != 5 || len(effective.Placement.Constraints) != 1 {
 		t.Errorf("policy of shards: got %v, effective %v, error %v; want generation 2, 5 replicas and one constraint", stored, effective, err)
 	}
-	if _, effective, err = m.Policy(ctx, ""); err != nil || effective.Cluster.FailedAfterMillis != 120_000 || effective.Cluster.MovesPerNode == 0 {
+	if _, effective, err = m.Policy(ctx, &clusterpb.GetPolicyRequest{}); err != nil || effective.Cluster.FailedAfterMillis != 120_000 || effective.Cluster.MovesPerNode == 0 {
 		t.Errorf("policy of the cluster: got %v, error %v; want failed_after=2m and a default for moves", effective, err)
 	}
 }
@@ -480,7 +480,7 @@ func TestDryRunWritesNothing(t *testing.T) {
 	if rec, err := m.ChangeNode(ctx, &clusterpb.ChangeNodeRequest{NodeId: 3, Change: clusterpb.NodeChange_NODE_CHANGE_CORDON, DryRun: true}); err != nil || !rec.Cordoned {
 		t.Errorf("dry run of a cordon: got %v, error %v; want a cordoned node", rec, err)
 	}
-	if p, _, err := m.SetPolicy(ctx, "", &metapb.PolicyRecord{Placement: &metapb.PlacementPolicy{Replicas: 5}}, true); err != nil || p.Generation != 1 {
+	if p, _, err := m.SetPolicy(ctx, &clusterpb.SetPolicyRequest{Policy: &metapb.PolicyRecord{Placement: &metapb.PlacementPolicy{Replicas: 5}}, DryRun: true}); err != nil || p.Generation != 1 {
 		t.Errorf("dry run of a policy: got %v, error %v; want generation 1", p, err)
 	}
 	if writes != 0 {

@@ -1,12 +1,17 @@
 package ops
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/policy"
@@ -35,9 +40,48 @@ func (m *Manager) keyspace(ctx context.Context, name string) (base.KeyspaceID, e
 	return 0, &base.NoKeyspace{Name: name}
 }
 
-// Policy returns the stored policy of a keyspace, or of the cluster for an empty name, and the effective one with all defaults.
-func (m *Manager) Policy(ctx context.Context, keyspace string) (stored, effective *metapb.PolicyRecord, err error) {
-	ks, err := m.keyspace(ctx, keyspace)
+// policyScope is what a policy applies to: the cluster, a keyspace, or one shard of it.
+type policyScope struct {
+	keyspace base.KeyspaceID // 0: the cluster
+	shard    *uint32
+	rangeID  base.RangeID // of the shard
+}
+
+func (m *Manager) scope(ctx context.Context, keyspace string, shard *uint32) (policyScope, error) {
+	if shard == nil {
+		ks, err := m.keyspace(ctx, keyspace)
+		return policyScope{keyspace: ks}, err
+	}
+	all, err := systable.Keyspaces(ctx, m.cfg.Cluster)
+	if err != nil {
+		return policyScope{}, err
+	}
+	for _, k := range all {
+		if k.Name == keyspace && *shard < k.ShardGroup.GetShards() {
+			return policyScope{base.KeyspaceID(k.KeyspaceId), shard, base.RangeID(k.First.GetRangeId() + uint64(*shard))}, nil
+		}
+	}
+	return policyScope{}, status.Errorf(codes.NotFound, "no shard %s/%d: list the groups with cairn shard-group ls", keyspace, *shard)
+}
+
+// replace returns the record that results from setting p in this scope, with the generation of old.
+func (s policyScope) replace(old, p *metapb.PolicyRecord) (*metapb.PolicyRecord, error) {
+	set := proto.CloneOf(p)
+	set.KeyspaceId, set.Generation, set.ShardGroup, set.Shards = uint64(s.keyspace), old.Generation, old.ShardGroup, old.Shards
+	if err := policy.Check(set); err != nil || s.shard == nil {
+		return set, err
+	}
+	return policy.WithShard(old, &metapb.ShardPolicy{Shard: *s.shard, RangeId: uint64(s.rangeID), Placement: set.Placement})
+}
+
+// stored returns the scope's record, which is empty if there is none.
+func (s policyScope) stored(all []*metapb.PolicyRecord) *metapb.PolicyRecord {
+	return cmp.Or(policy.Of(all, s.keyspace), &metapb.PolicyRecord{KeyspaceId: uint64(s.keyspace)})
+}
+
+// Policy returns the stored policy of the cluster, a keyspace or a shard, and the effective one with all defaults.
+func (m *Manager) Policy(ctx context.Context, req *clusterpb.GetPolicyRequest) (stored, effective *metapb.PolicyRecord, err error) {
+	s, err := m.scope(ctx, req.Keyspace, req.Shard)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -45,64 +89,67 @@ func (m *Manager) Policy(ctx context.Context, keyspace string) (stored, effectiv
 	if err != nil {
 		return nil, nil, err
 	}
-	stored = policy.Of(all, ks)
-	if stored == nil {
-		stored = &metapb.PolicyRecord{KeyspaceId: uint64(ks)}
-	}
-	if ks == 0 {
+	if stored = s.stored(all); s.keyspace == 0 {
 		return stored, policy.Cluster(stored), nil
 	}
-	return stored, policy.Keyspace(ks, stored, policy.Of(all, 0)), nil
+	if effective = policy.Keyspace(s.keyspace, stored, policy.Of(all, 0)); s.shard == nil {
+		return stored, effective, nil
+	}
+	return policy.Shard(stored, *s.shard, nil), policy.Shard(stored, *s.shard, effective.Placement), nil
 }
 
-// SetPolicy replaces a policy if its generation is still that of p. It rejects a policy that the present nodes cannot satisfy, and returns warnings for
-// one that they can satisfy only in part.
-func (m *Manager) SetPolicy(ctx context.Context, keyspace string, p *metapb.PolicyRecord, dryRun bool) (set *metapb.PolicyRecord, warnings []string, err error) {
-	if p == nil {
+// SetPolicy replaces a policy if its generation is still that of the request. It rejects a policy that the present nodes cannot satisfy, and returns
+// warnings for one that they can satisfy only in part.
+func (m *Manager) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest) (set *metapb.PolicyRecord, warnings []string, err error) {
+	if req.Policy == nil {
 		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing policy"}
 	}
-	ks, err := m.keyspace(ctx, keyspace)
+	s, err := m.scope(ctx, req.Keyspace, req.Shard)
+	if err == nil && s.shard != nil {
+		err = systable.RequireVersion(ctx, m.cfg.Cluster, base.VersionShardPolicies)
+	}
 	if err != nil {
 		return nil, nil, err
 	}
-	set = proto.CloneOf(p)
-	set.KeyspaceId = uint64(ks)
-	if err := policy.Check(set); err != nil {
-		return nil, nil, err
-	}
+	key := systable.PolicyKey(s.keyspace)
 	err = m.change(ctx, func(r *records, t *systable.Txn) (bool, error) {
-		kv, err := systable.Get(ctx, m.cfg.Cluster, systable.PolicyKey(ks))
+		kv, err := systable.Get(ctx, m.cfg.Cluster, key)
 		if err != nil {
 			return false, err
 		}
-		old := &metapb.PolicyRecord{KeyspaceId: uint64(ks)}
+		old := &metapb.PolicyRecord{KeyspaceId: uint64(s.keyspace)}
 		if err := systable.Decode(kv, old); err != nil {
 			return false, err
 		}
-		set.Generation, set.ShardGroup = old.Generation, old.ShardGroup
-		if proto.Equal(set, old) {
-			return false, nil // already set, possibly by an earlier attempt with an ambiguous result
+		if set, err = s.replace(old, req.Policy); err != nil || proto.Equal(set, old) {
+			return false, err // if it is set already, an earlier attempt may have had an ambiguous result
 		}
-		if p.Generation != old.Generation {
-			return false, &base.Refused{For: base.RefusedChanged, Reason: fmt.Sprintf("the policy has changed: it is at generation %d, but the request is based on generation %d", old.Generation, p.Generation),
+		if req.Policy.Generation != old.Generation {
+			return false, &base.Refused{For: base.RefusedChanged, Reason: fmt.Sprintf("the policy has changed: it is at generation %d, but the request is based on generation %d", old.Generation, req.Policy.Generation),
 				Instead: "check it with cairn policy show, and set it again"}
 		}
 		state, err := m.survey(ctx, r)
 		if err != nil {
 			return false, err
 		}
-		if warnings, err = state.checkPolicy(ks, set); err != nil {
+		if warnings, err = state.checkPolicy(s, set); err != nil {
 			return false, err
 		}
 		set.Generation = old.Generation + 1
-		t.At(systable.PolicyKey(ks), kv.ModRevision)
-		t.PutMessage(systable.PolicyKey(ks), set)
-		return !dryRun, nil
+		t.At(key, kv.ModRevision)
+		t.PutMessage(key, set)
+		return !req.DryRun, nil
 	})
 	if err != nil {
 		return nil, nil, err
 	}
-	m.cfg.Logger.Info("policy set", "keyspace", keyspace, "policy", describe(set), "dry_run", dryRun)
+	if s.shard != nil {
+		set = policy.Shard(set, *s.shard, nil)
+	}
+	if !req.DryRun {
+		m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_OPERATION, Group: req.Keyspace, Shard: req.Shard, Message: "policy set: " + cmp.Or(describe(set), "defaults")})
+	}
+	m.cfg.Logger.Info("policy set", "keyspace", req.Keyspace, "policy", describe(set), "dry_run", req.DryRun)
 	return set, warnings, nil
 }
 

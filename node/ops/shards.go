@@ -32,7 +32,7 @@ func (m *Manager) CheckShardGroup(ctx context.Context, name string, placement *m
 		if c.nodes, err = systable.Nodes(ctx, m.cfg.Cluster); err != nil {
 			return err
 		}
-		if _, err = c.checkPolicy(ks, p); err == nil || time.Now().After(deadline) {
+		if _, err = c.checkPolicy(policyScope{keyspace: ks}, p); err == nil || time.Now().After(deadline) {
 			return err
 		}
 		select {

@@ -184,15 +184,18 @@ func (c *cluster) snapshot() *allocator.Snapshot {
 		s.SetNode(c.node(r))
 	}
 	for i := range c.ranges {
-		r := &c.ranges[i]
-		out := allocator.Range{ID: base.RangeID(r.RangeId), Keyspace: base.KeyspaceID(r.KeyspaceId), Generation: base.Generation(r.Generation),
-			Leader: base.NodeID(r.leader), Bytes: r.bytes, Load: r.rate, Behind: r.behind}
-		for _, p := range r.Replicas {
-			out.Replicas = append(out.Replicas, allocator.Replica{Node: base.NodeID(p.NodeId), Role: allocator.Role(max(p.Role, 1) - 1)})
-		}
-		s.Put(out)
+		s.Put(c.ranges[i].forPlanner())
 	}
 	return s
+}
+
+func (r *rangeState) forPlanner() allocator.Range {
+	out := allocator.Range{ID: base.RangeID(r.RangeId), Keyspace: base.KeyspaceID(r.KeyspaceId), Generation: base.Generation(r.Generation),
+		Leader: base.NodeID(r.leader), Bytes: r.bytes, Load: r.rate, Behind: r.behind}
+	for _, p := range r.Replicas {
+		out.Replicas = append(out.Replicas, allocator.Replica{Node: base.NodeID(p.NodeId), Role: allocator.Role(max(p.Role, 1) - 1)})
+	}
+	return out
 }
 
 // node converts a node for the allocator. A held node is cordoned.

@@ -258,7 +258,7 @@ func (w *world) manager(leads bool) *Manager {
 }
 
 // Explain implements Cluster.
-func (w *world) Explain(context.Context, *metapb.RangeDescriptor) (*metapb.Explanation, base.NodeID, error) {
+func (w *world) Explain(context.Context, *metapb.RangeDescriptor, base.NodeID) (*metapb.Explanation, base.NodeID, error) {
 	return &metapb.Explanation{Reason: "n4 is full"}, 2, nil
 }
 

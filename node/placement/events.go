@@ -3,8 +3,11 @@ package placement
 import (
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/cairndb/cairn/allocator"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/scheduler"
 )
 
@@ -31,6 +34,25 @@ func (r *runner) log(e *scheduler.Event) {
 	case scheduler.Freed:
 		log.Info("placement no longer blocked", "change", e.What, "reason", e.Reason)
 	}
+}
+
+// record records the outcome of a decision as an event.
+func (r *runner) record(e *scheduler.Event) {
+	out := &eventpb.Event{Kind: eventpb.Kind_KIND_PLACEMENT, RangeId: uint64(e.Range), Message: e.Kind.String() + ": " + e.What}
+	switch e.Kind {
+	case scheduler.Assigned, scheduler.Withdrawn:
+		return
+	case scheduler.Decided:
+		out.Message += " (" + e.Reason + ")"
+	case scheduler.Done, scheduler.Abandoned:
+		out.Message += fmt.Sprintf(" (after %s)", e.Took.Round(time.Millisecond))
+	case scheduler.Held, scheduler.Freed:
+		out.Message += " (" + scheduler.GoalName(e.Goal) + ")"
+	}
+	if shard := e.Descriptor.GetShard(); shard != nil {
+		out.Group, out.Shard = shard.Group, new(desc.ShardNumber(e.Descriptor))
+	}
+	r.p.cfg.Events.Record(out)
 }
 
 // Counts counts this node's decisions since its start, and those that are pending.

@@ -15,6 +15,8 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/scheduler"
+	"github.com/cairndb/cairn/node/events"
+	"github.com/cairndb/cairn/node/recorder"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
@@ -23,7 +25,11 @@ import (
 // Config configures a Placement.
 type Config struct {
 	Node   base.NodeID
-	Logger *slog.Logger
+	Events *events.Log // nil: events are discarded
+	// Passes keeps the planner's inputs and decisions, at times from UnixMicros. nil: they are not kept.
+	Passes     *recorder.Recorder
+	UnixMicros func() int64
+	Logger     *slog.Logger
 }
 
 // Members is what a Placement needs to know of the nodes. membership.Members implements it.
@@ -188,7 +194,7 @@ func (p *Placement) syncRunner(id base.RangeID) {
 		r = newRunner(p, view.Descriptor, scheduler.Config{
 			Node: p.cfg.Node, Life: uint64(p.store.Incarnation())<<16 | p.started&0xffff, Index: base.KeyspaceID(view.Descriptor.KeyspaceId),
 			Seed:  uint64(p.store.Incarnation())<<32 ^ uint64(p.cfg.Node)<<16 ^ p.started,
-			First: created && !hadScheduler,
+			First: created && !hadScheduler, KeepPasses: p.cfg.Passes != nil,
 		})
 		p.runners[id] = r
 		p.mu.Unlock()

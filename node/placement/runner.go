@@ -114,8 +114,12 @@ func (r *runner) run() {
 		}
 		now := r.p.store.Now()
 		actions, events := r.scheduler.Step(now)
+		if pass := r.scheduler.TakePass(); pass != nil {
+			r.p.recordPass(pass)
+		}
 		for i := range events {
 			r.log(&events[i])
+			r.record(&events[i])
 		}
 		r.size.Store(int64(r.scheduler.Size()))
 		r.withheld.Store(int64(len(r.scheduler.Withheld())))

@@ -118,7 +118,7 @@ func fencedMethod(method string) bool {
 	switch method {
 	case clusterpb.Cluster_Join_FullMethodName, clusterpb.Cluster_Announce_FullMethodName, clusterpb.Cluster_Status_FullMethodName, clusterpb.Cluster_NodeStatus_FullMethodName,
 		clusterpb.Cluster_ListNodes_FullMethodName, clusterpb.Cluster_ListShards_FullMethodName, clusterpb.Cluster_ListEvents_FullMethodName,
-		clusterpb.Cluster_WatchConfig_FullMethodName:
+		clusterpb.Cluster_WatchConfig_FullMethodName, clusterpb.Cluster_Bundle_FullMethodName:
 		return false
 	}
 	if openMethod(method) {

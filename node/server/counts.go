@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/internal/histogram"
 )
 
@@ -19,6 +20,7 @@ import (
 type counts struct {
 	once    sync.Once
 	methods map[string]*methodCounts // by full method name; read-only once set
+	record  func(*eventpb.Event)     // gets the events of slow calls
 }
 
 type methodCounts struct {
@@ -26,6 +28,7 @@ type methodCounts struct {
 	started atomic.Uint64
 	ended   [codes.Unauthenticated + 1]atomic.Uint64
 	took    *histogram.Histogram // nil for streams, whose duration depends on the client
+	slow    slowCalls
 }
 
 // activeCall is a running call.
@@ -54,7 +57,7 @@ func (c *counts) registerMethods(s *grpc.Server) {
 		c.methods = make(map[string]*methodCounts)
 		for service, info := range s.GetServiceInfo() {
 			for _, m := range info.Methods {
-				of := &methodCounts{kind: kindOf(m)}
+				of := &methodCounts{kind: kindOf(m), slow: slowCalls{method: "/" + service + "/" + m.Name, record: c.record}}
 				if of.kind == unaryKind {
 					of.took = &histogram.Histogram{}
 				}
@@ -95,7 +98,10 @@ func (c activeCall) end(err error) {
 		return
 	}
 	if m.took != nil {
-		m.took.Record(time.Since(c.start))
+		took := time.Since(c.start)
+		if m.took.Record(took); took >= slowCall {
+			m.slow.add(took, err)
+		}
 	}
 	code := codes.OK
 	if err != nil {

@@ -4,6 +4,12 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// slowCall is the duration from which a client's request becomes an event: longer than a failover. With slowCallInterval between two events of a method,
+	// the event log holds hours of them.
+	slowCall         = 500 * time.Millisecond
+	slowCallInterval = 10 * time.Second
+	// bundlePartBytes keeps the messages of a debug bundle far below gRPC's limit.
+	bundlePartBytes = 256 << 10
 	// serverBufferBytes is the size of a connection's read and write buffer. In BenchmarkPut of node/server, with 256 clients on 8 connections and two
 	// cores, 128 KiB was 4 % faster than gRPC's 32 KiB. 64 KiB is a compromise with memory usage.
 	serverBufferBytes = 64 << 10

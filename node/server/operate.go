@@ -87,14 +87,14 @@ func (s *clusterService) ChangeNode(ctx context.Context, req *clusterpb.ChangeNo
 // GetPolicy returns the stored and the effective policy.
 func (s *clusterService) GetPolicy(ctx context.Context, req *clusterpb.GetPolicyRequest) (*clusterpb.GetPolicyResponse, error) {
 	m := s.cfg.node().Operations
-	stored, effective, err := m.Policy(ctx, req.Keyspace)
+	stored, effective, err := m.Policy(ctx, req)
 	return &clusterpb.GetPolicyResponse{Stored: stored, Effective: effective}, err
 }
 
 // SetPolicy replaces a policy.
 func (s *clusterService) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest) (*clusterpb.SetPolicyResponse, error) {
 	m := s.cfg.node().Operations
-	p, warnings, err := m.SetPolicy(ctx, req.Keyspace, req.Policy, req.DryRun)
+	p, warnings, err := m.SetPolicy(ctx, req)
 	return &clusterpb.SetPolicyResponse{Policy: p, Warnings: warnings}, err
 }
 
@@ -110,8 +110,13 @@ const maxHoldMicros = uint64(365 * 24 * time.Hour / time.Microsecond)
 // ExplainRange explains what the scheduler would decide for a range.
 func (s *clusterService) ExplainRange(ctx context.Context, req *clusterpb.ExplainRangeRequest) (*clusterpb.ExplainRangeResponse, error) {
 	m := s.cfg.node().Operations
-	e, by, err := m.Explain(ctx, base.RangeID(req.RangeId))
+	e, by, err := m.Explain(ctx, base.RangeID(req.RangeId), base.NodeID(req.FromNode))
 	return &clusterpb.ExplainRangeResponse{Explanation: e, Scheduler: uint64(by)}, err
+}
+
+// WhatIf returns what the planner would do under the request's assumptions.
+func (s *clusterService) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*clusterpb.WhatIfResponse, error) {
+	return s.cfg.node().Operations.WhatIf(ctx, req)
 }
 
 // TransferRange transfers the leadership of a range. Only the leader's node can do it, so others forward the call.

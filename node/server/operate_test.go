@@ -58,7 +58,7 @@ func (o *opsNode) NodeStatus(context.Context, base.NodeID, bool) (*clusterpb.Nod
 func (o *opsNode) Report(context.Context, base.NodeID, *rangepb.ReportRequest) (*rangepb.ReportResponse, error) {
 	return nil, base.ErrStopped
 }
-func (o *opsNode) Explain(context.Context, *metapb.RangeDescriptor) (*metapb.Explanation, base.NodeID, error) {
+func (o *opsNode) Explain(context.Context, *metapb.RangeDescriptor, base.NodeID) (*metapb.Explanation, base.NodeID, error) {
 	return nil, 0, base.ErrStopped
 }
 

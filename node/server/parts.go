@@ -40,6 +40,8 @@ type Parts struct {
 	Shards      Shards
 	Events      *events.Log
 	Delivery    Delivery
+	// Bundle passes the files of a debug bundle that only the node can make to add. It leaves out records before a time in Unix microseconds.
+	Bundle func(since int64, add func(name string, data []byte) error) error
 }
 
 // Router brings requests to the ranges that serve them. router.Router implements it.

@@ -115,6 +115,7 @@ func NewServer(cfg Config) (*Server, error) {
 	s := &Server{cfg: &services{Config: cfg, provided: make(chan struct{})}, late: make(map[string]*lateService), health: health.NewServer(), calls: newCalls(),
 		ending: make(chan struct{}), door: newDoorway(cfg.Acceptor)}
 	s.methods = sync.OnceValues(s.declareMethods)
+	s.counts.record = s.cfg.recordEvent
 	s.plans.New = func() any { return newPlan(&s.last) }
 	// A frame between nodes may be larger than a client's request. The handler limits the latter, so that the client gets etcd's error.
 	maxRecv := max(cfg.MaxRequestBytes, base.MaxFrameBytes) + transport.RequestOverheadBytes

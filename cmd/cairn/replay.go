@@ -1,0 +1,239 @@
+package main
+
+import (
+	"archive/zip"
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math"
+	"path"
+	"slices"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/cairndb/cairn/allocator"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/scheduler"
+	"github.com/cairndb/cairn/node/events"
+	"github.com/cairndb/cairn/node/placement"
+)
+
+// exitDiffers is the exit code of cairn replay if the planner decides differently.
+const exitDiffers = 3
+
+// replayView is the output of cairn replay. Scripts rely on its JSON: fields may only be added.
+type replayView struct {
+	Problems []string    `json:"problems"` // what the bundle lacks
+	Events   []eventView `json:"events"`
+	Passes   []passView  `json:"passes"`
+}
+
+// passView is a recorded pass of the planner, and its replay.
+type passView struct {
+	Time     string   `json:"time"`
+	Node     uint64   `json:"node"`
+	Recorded []string `json:"recorded"`
+	Replayed []string `json:"replayed"`
+	Same     bool     `json:"same"`
+}
+
+// replay reads the records of a bundle from a span of time.
+type replay struct {
+	bundle fs.FS
+	filter *eventpb.Filter // has the start of the span
+	until  int64           // Unix microseconds
+	out    printer
+
+	events []*eventpb.Event
+	view   replayView
+}
+
+func newReplay(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "replay BUNDLE",
+		Short: "Show the time before an incident, and run the planner again on what it saw",
+		Long: `Show the events of a bundle (cairn debug bundle), merged over all nodes by their clocks. Then run this binary's planner on each recorded input
+of that time, and report whether it decides the same. The same version always does, so a difference shows what another version would have done.
+The filters apply only to events. No cluster is needed.
+
+The exit code is 3 if the planner decides differently.`,
+		Example: `  cairn replay incident.zip
+  cairn replay incident.zip --until 2026-12-25T12:43:00Z --since 2m --kind health,election
+  cairn replay incident.zip -o json | jq '.passes[] | select(.same | not)'`,
+		Args: cobra.ExactArgs(1),
+	}
+	var f eventFlags
+	f.add(c)
+	c.Flags().DurationVar(&f.since, "since", 15*time.Minute, "show this `DURATION` before --until")
+	until := c.Flags().String("until", "", "end at this `TIME`, such as 2026-12-25T12:43:00Z (default: the end of the bundle)")
+	output := addOutput(c)
+	c.RunE = func(_ *cobra.Command, args []string) error {
+		out, err := output.printer(e)
+		if err != nil {
+			return err
+		}
+		bundle, m, err := openBundle(args[0])
+		if err != nil {
+			return fmt.Errorf("cannot read %s: %w: create a bundle with cairn debug bundle", args[0], err)
+		}
+		defer func() { _ = bundle.Close() }()
+		out.nodes = m.directory()
+		r := &replay{bundle: bundle, until: math.MaxInt64, out: out, view: replayView{Problems: []string{}, Events: []eventView{}, Passes: []passView{}}}
+		end := m.Created
+		if *until != "" {
+			if end, err = time.Parse(time.RFC3339, *until); err != nil {
+				return &usageError{[]error{fmt.Errorf("--until: %q is not a time such as 2026-12-25T12:43:00Z", *until)}}
+			}
+			r.until = end.UnixMicro()
+		}
+		if r.filter, err = f.filter(out.nodes, end); err != nil {
+			return err
+		}
+		for _, n := range m.Nodes {
+			r.read(n)
+		}
+		return r.print()
+	}
+	return c
+}
+
+func openBundle(file string) (*zip.ReadCloser, *manifest, error) {
+	bundle, err := zip.OpenReader(file)
+	if err != nil {
+		return nil, nil, err
+	}
+	m := new(manifest)
+	text, err := fs.ReadFile(bundle, manifestFile)
+	if err == nil {
+		err = json.Unmarshal(text, m)
+	}
+	if err != nil {
+		return nil, nil, errors.Join(err, bundle.Close())
+	}
+	return bundle, m, nil
+}
+
+func (m *manifest) directory() *nodeDirectory {
+	var records []*metapb.NodeRecord
+	for _, n := range m.Nodes {
+		records = append(records, &metapb.NodeRecord{NodeId: n.ID, Name: n.Name})
+	}
+	return directoryOf(records)
+}
+
+// read reads the records of a node. A damaged file becomes a problem, and does not hide the others.
+func (r *replay) read(n manifestNode) {
+	report := func(what string, err error) {
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			r.view.Problems = append(r.view.Problems, fmt.Sprintf("%s: %v", what, err))
+		}
+	}
+	if n.Problem != "" {
+		report("records of "+n.Name+" are missing", errors.New(n.Problem))
+	}
+	file := path.Join(n.dir(), "events.jsonl")
+	report(file, r.readEvents(file))
+	passes, _ := fs.Glob(r.bundle, path.Join(n.dir(), "passes", "*")) // the pattern is valid
+	for _, file := range passes {
+		report(file, r.replayPass(n.ID, file))
+	}
+}
+
+func (r *replay) readEvents(file string) error {
+	text, err := fs.ReadFile(r.bundle, file)
+	for line := range bytes.Lines(text) {
+		e := new(eventpb.Event)
+		if err := (protojson.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(line, e); err != nil {
+			return err
+		}
+		if events.Matches(r.filter, e) && e.UnixMicros <= r.until {
+			r.events = append(r.events, e)
+		}
+	}
+	return err
+}
+
+func (r *replay) replayPass(node uint64, file string) error {
+	var at int64
+	if _, err := fmt.Sscanf(path.Base(file), "%d-", &at); err != nil || at < r.filter.SinceUnixMicros || at > r.until {
+		return err
+	}
+	record, err := fs.ReadFile(r.bundle, file)
+	if err != nil {
+		return err
+	}
+	pass, err := placement.DecodePass(bytes.NewReader(record))
+	if err != nil {
+		return err
+	}
+	again, err := pass.Replay()
+	if err != nil {
+		return err
+	}
+	v := passView{Time: eventTime(at), Node: node, Recorded: r.describe(pass.Decisions), Replayed: r.describe(again)}
+	v.Same = slices.Equal(v.Recorded, v.Replayed)
+	r.view.Passes = append(r.view.Passes, v)
+	return nil
+}
+
+// describe leaves out reasons and scores, whose wording and rounding may differ between versions and processors.
+func (r *replay) describe(decisions []allocator.Decision) []string {
+	lines := []string{}
+	for _, d := range decisions {
+		lines = append(lines, r.out.nodes.withNames(fmt.Sprintf("%s: %s (%s)", d.Range, scheduler.Describe(&d), scheduler.GoalName(d.Goal))))
+	}
+	slices.Sort(lines)
+	return lines
+}
+
+func (r *replay) print() error {
+	slices.SortStableFunc(r.events, func(a, b *eventpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
+	slices.SortStableFunc(r.view.Passes, func(a, b passView) int { return cmp.Compare(a.Time, b.Time) })
+	var text bytes.Buffer
+	table := printer{w: &text, nodes: r.out.nodes}
+	_ = table.events(r.events) // writes to memory
+	for _, e := range r.events {
+		r.view.Events = append(r.view.Events, r.out.eventView(e))
+	}
+	if len(r.events) == 0 {
+		text.WriteString("no events in this time: raise --since\n")
+	}
+	text.WriteString("\n")
+	for _, problem := range r.view.Problems {
+		fmt.Fprintf(&text, "warning: %s\n", oneLine(problem))
+	}
+	decisions, differing := 0, 0
+	for _, p := range r.view.Passes {
+		if decisions += len(p.Recorded); !p.Same {
+			differing++
+			fmt.Fprintf(&text, "%s  %s\n", p.Time, r.out.nodes.name(p.Node))
+			writeOnly(&text, "only recorded", p.Recorded, p.Replayed)
+			writeOnly(&text, "only replayed", p.Replayed, p.Recorded)
+		}
+	}
+	passes := plural(len(r.view.Passes), "pass", "passes")
+	if len(r.view.Passes) == 0 {
+		text.WriteString("no input of the planner was recorded in this time\n")
+	} else if differing == 0 {
+		fmt.Fprintf(&text, "the planner decides the same again: %s in %s\n", plural(decisions, "decision", "decisions"), passes)
+	}
+	if err := r.out.value(r.view, "%s", &text); err != nil || differing == 0 {
+		return err
+	}
+	return &exitError{exitDiffers, fmt.Sprintf("the planner decides differently in %d of %s", differing, passes)}
+}
+
+// writeOnly writes the lines that others lacks.
+func writeOnly(w *bytes.Buffer, label string, lines, others []string) {
+	for _, line := range lines {
+		if !slices.Contains(others, line) {
+			fmt.Fprintf(w, "  %s: %s\n", label, line)
+		}
+	}
+}

@@ -1,0 +1,127 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+)
+
+// shownForecasts limits the ranges with a problem that the table of cairn what-if lists.
+const shownForecasts = 20
+
+// whatIfView is the output of cairn what-if. Scripts rely on its JSON: fields may only be added.
+type whatIfView struct {
+	Unavailable uint64              `json:"unavailable"`
+	Blocked     uint64              `json:"blocked"`
+	Moves       uint64              `json:"moves"`
+	Bytes       uint64              `json:"bytes"`
+	Incomplete  bool                `json:"incomplete"`
+	Nodes       []nodeForecastView  `json:"nodes"`
+	Ranges      []rangeForecastView `json:"ranges"`
+}
+
+type nodeForecastView struct {
+	Node     uint64    `json:"node"`
+	Replicas [2]uint64 `json:"replicas"` // before and after
+	Leaders  [2]uint64 `json:"leaders"`
+}
+
+type rangeForecastView struct {
+	Range       uint64   `json:"range"`
+	Keyspace    string   `json:"keyspace"`
+	Shard       *uint32  `json:"shard,omitempty"`
+	Adds        []uint64 `json:"adds,omitempty"`
+	Removes     []uint64 `json:"removes,omitempty"`
+	Leader      uint64   `json:"leader"`
+	Unavailable bool     `json:"unavailable"`
+	Blocked     string   `json:"blocked"`
+}
+
+func newWhatIf(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "what-if [KEY=VALUE…]",
+		Short: "Show what the planner would do if nodes left or a placement changed",
+		Long: `Run the planner on a copy of the cluster until it has nothing left to do, and show the result. Nothing changes. All assumptions hold at once.
+The keys are replicas, constraints and leaders, as in cairn policy set. To see how long a change takes, use cairn sim --from-cluster.`,
+		Example: `  cairn what-if --stop n3
+  cairn what-if --decommission n5 --shard orders/112 constraints=+dedicated:2
+  cairn what-if --keyspace orders replicas=5 -o json | jq .moves`,
+		ValidArgsFunction: policyKeys,
+	}
+	scope := addPolicyScope(c, e, "assume the keys for")
+	stop := c.Flags().StringSlice("stop", nil, "assume that these `NODES` stop and do not return")
+	drain := c.Flags().StringSlice("drain", nil, "assume that these `NODES` are drained")
+	decommission := c.Flags().StringSlice("decommission", nil, "assume that these `NODES` are decommissioned")
+	for _, flag := range []string{"stop", "drain", "decommission"} {
+		completeFlag(c, flag, completer(e, listNodes))
+	}
+	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		req := new(clusterpb.WhatIfRequest)
+		var problems [3]error
+		req.Stopped, problems[0] = out.nodes.parseAll(*stop)
+		req.Drained, problems[1] = out.nodes.parseAll(*drain)
+		req.Decommissioned, problems[2] = out.nodes.parseAll(*decommission)
+		if err := joinUsageErrors(problems[:]...); err != nil {
+			return err
+		}
+		if len(args) > 0 {
+			before, change, err := scope.change(ctx, cl, args)
+			if err != nil {
+				return err
+			}
+			if !proto.Equal(cmp.Or(before.Cluster, &metapb.ClusterPolicy{}), cmp.Or(change.Policy.Cluster, &metapb.ClusterPolicy{})) {
+				return &usageError{[]error{errors.New("only replicas, constraints and leaders can be assumed: for other keys use cairn sim --from-cluster")}}
+			}
+			req.Keyspace, req.Shard, req.Placement = change.Keyspace, change.Shard, cmp.Or(change.Policy.Placement, &metapb.PlacementPolicy{})
+		}
+		resp, err := cl.WhatIf(ctx, req)
+		if err != nil {
+			return err
+		}
+		return out.forecast(resp)
+	})
+	return c
+}
+
+func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
+	v := whatIfView{Unavailable: resp.Unavailable, Blocked: resp.Blocked, Moves: resp.Moves, Bytes: resp.Bytes, Incomplete: resp.Incomplete, Ranges: []rangeForecastView{}}
+	rows := [][]string{{"NODE", "REPLICAS", "LEADERS"}}
+	for _, n := range resp.Nodes {
+		v.Nodes = append(v.Nodes, nodeForecastView{n.NodeId, [2]uint64{n.ReplicasBefore, n.ReplicasAfter}, [2]uint64{n.LeadersBefore, n.LeadersAfter}})
+		rows = append(rows, []string{p.nodes.name(n.NodeId), fmt.Sprint(n.ReplicasBefore, " -> ", n.ReplicasAfter), fmt.Sprint(n.LeadersBefore, " -> ", n.LeadersAfter)})
+	}
+	var b strings.Builder
+	fmt.Fprintf(&b, "\n%s would be copied (%s); %s would have no quorum, and %d would be blocked\n", plural(int(v.Moves), "replica", "replicas"), byteCount(v.Bytes),
+		plural(int(v.Unavailable), "range", "ranges"), v.Blocked)
+	for i, r := range resp.Ranges { // those with a problem come first
+		v.Ranges = append(v.Ranges, rangeForecastView{r.RangeId, r.Keyspace, r.Shard, r.Adds, r.Removes, r.Leader, r.Unavailable, r.Blocked})
+		name, problem := fmt.Sprintf("r%d of %s", r.RangeId, r.Keyspace), r.Blocked
+		if r.Shard != nil {
+			name = shardName(r.Keyspace, *r.Shard)
+		}
+		if r.Unavailable {
+			problem = "no quorum"
+		}
+		if problem != "" && i < shownForecasts {
+			fmt.Fprintf(&b, "  %s: %s\n", name, p.nodes.withNames(problem))
+		}
+	}
+	if v.Unavailable+v.Blocked > shownForecasts {
+		b.WriteString("  list the others with -o json\n")
+	}
+	if v.Incomplete {
+		b.WriteString("warning: the planner ran out of time, and would make further changes\n")
+	}
+	if err := p.rows(v, rows); err != nil || p.json {
+		return err
+	}
+	return p.value(nil, "%s", &b)
+}

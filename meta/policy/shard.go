@@ -1,0 +1,53 @@
+package policy
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// Shard returns the settings of one shard as a record, with the generation of its group's record. Settings that the shard lacks are those of inherited,
+// which may be nil.
+func Shard(group *metapb.PolicyRecord, shard uint32, inherited *metapb.PlacementPolicy) *metapb.PolicyRecord {
+	p := withParts(&metapb.PolicyRecord{Generation: group.Generation, ShardGroup: group.ShardGroup, Placement: inherited}, base.KeyspaceID(group.KeyspaceId))
+	if i, ok := findShard(group, shard); ok {
+		own := proto.CloneOf(group.Shards[i].Placement)
+		if len(own.GetConstraints()) > 0 {
+			p.Placement.Constraints = own.Constraints
+		}
+		if len(own.GetLeaders()) > 0 {
+			p.Placement.Leaders = own.Leaders
+		}
+	}
+	return p
+}
+
+// WithShard returns a copy of a group's record with another placement for one shard. An empty placement removes that of the shard. The error is a
+// *base.Refused.
+func WithShard(group *metapb.PolicyRecord, s *metapb.ShardPolicy) (*metapb.PolicyRecord, error) {
+	if s.Placement.GetReplicas() != 0 {
+		return nil, &base.Refused{For: base.RefusedMalformed, Reason: "all shards of a group have the same number of replicas", Instead: "set it with --keyspace " + group.ShardGroup}
+	}
+	p := proto.CloneOf(group)
+	i, ok := findShard(p, s.Shard)
+	if ok {
+		p.Shards = slices.Delete(p.Shards, i, i+1)
+	}
+	if proto.Size(s.Placement) > 0 {
+		p.Shards = slices.Insert(p.Shards, i, s)
+	}
+	if len(p.Shards) > maxShardPolicies {
+		return nil, &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("%d shards of %s have a policy already, which is the limit", maxShardPolicies, group.ShardGroup),
+			Instead: "reset that of another shard, or put such shards into a separate group"}
+	}
+	return p, nil
+}
+
+func findShard(group *metapb.PolicyRecord, shard uint32) (int, bool) {
+	return slices.BinarySearchFunc(group.Shards, shard, func(s *metapb.ShardPolicy, n uint32) int { return cmp.Compare(s.Shard, n) })
+}

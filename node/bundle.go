@@ -1,0 +1,72 @@
+package node
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"math"
+	"net/http"
+	"runtime/pprof"
+
+	"github.com/cairndb/cairn/node/server"
+)
+
+// bundleFiles implements server.Parts.Bundle. Secrets stay out because files and fields are listed one by one, not because they are recognized.
+func (n *Node) bundleFiles(m *member) func(since int64, add func(name string, data []byte) error) error {
+	return func(since int64, add func(string, []byte) error) error {
+		var goroutines bytes.Buffer
+		_ = pprof.Lookup("goroutine").WriteTo(&goroutines, 1) // this format has no arguments of calls, and hardly pauses the process
+		config, err := json.MarshalIndent(n.cfg.public(), "", "  ")
+		if err != nil {
+			return err
+		}
+		if err := add("goroutines.txt", goroutines.Bytes()); err != nil {
+			return err
+		}
+		if err := add("config.json", config); err != nil {
+			return err
+		}
+		scrape, _ := http.NewRequest(http.MethodGet, "/metrics", nil) // the arguments are valid
+		var metrics responseBuffer
+		server.MetricsHandler(n.reading, n.cfg.Logger).ServeHTTP(&metrics, scrape)
+		if err := add("metrics.txt", metrics.Bytes()); err != nil {
+			return err
+		}
+		i := 0
+		for pass := range m.passes.Read(since, math.MaxInt64) {
+			if err := add(fmt.Sprintf("passes/%d-%d.json.gz", pass.UnixMicros, i), pass.Data); err != nil {
+				return err
+			}
+			i++
+		}
+		if dropped := m.passes.Dropped(); dropped > 0 {
+			return add("passes-dropped.txt", fmt.Appendln(nil, dropped))
+		}
+		return nil
+	}
+}
+
+// public returns the settings that may leave the node.
+func (c *Config) public() map[string]any {
+	groups := map[string]string{}
+	for _, g := range c.Shards {
+		groups[g.Name] = g.Endpoint
+	}
+	return map[string]any{
+		"store": c.StoreDir, "name": c.Name, "listen": c.Listen, "advertise": c.Advertise, "join": c.Join, "bootstrap_expect": c.BootstrapExpect,
+		"replace_lost": c.ReplaceLost, "locality": c.Locality, "attributes": c.Attributes, "shard_groups": groups, "version": c.Version,
+		"insecure": c.Security.Insecure, "secure": c.Security.Secure, "has_token": c.Security.Token != "", "cert": c.Security.CertFile,
+		"max_request_bytes": c.MaxRequestBytes, "max_txn_ops": c.MaxTxnOps, "loops": c.Loops, "split_bytes": c.SplitBytes, "split_qps": fmt.Sprint(c.SplitQPS),
+		"listen_keyspace": c.ListenKeyspace, "quota_bytes": c.QuotaBytes, "retention": c.Retention, "unsafe_testing": c.UnsafeTesting,
+		"support_interval": c.SupportInterval.String(), "support_duration": c.SupportDuration.String(), "stop_timeout": c.StopTimeout.String(),
+	}
+}
+
+// responseBuffer is an http.ResponseWriter that keeps the body.
+type responseBuffer struct{ bytes.Buffer }
+
+// Header implements http.ResponseWriter.
+func (*responseBuffer) Header() http.Header { return http.Header{} }
+
+// WriteHeader implements http.ResponseWriter.
+func (*responseBuffer) WriteHeader(int) {}

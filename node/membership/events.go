@@ -1,0 +1,34 @@
+package membership
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// record records a change of a node's health. reason may be empty.
+func (m *Monitor) record(node uint64, what, reason string) {
+	message := strings.TrimSuffix(fmt.Sprintf("%s %s: %s", base.NodeID(node), what, reason), ": ")
+	m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_HEALTH, PeerNodeId: node, Message: message})
+}
+
+// recordSlow records the nodes that have become slow or have recovered, and returns now.
+func (m *Monitor) recordSlow(before, now []*metapb.NodeHealth) []*metapb.NodeHealth {
+	wasSlow := map[uint64]bool{}
+	for _, h := range before {
+		if h.Slow != "" {
+			wasSlow[h.NodeId] = true
+		}
+	}
+	for _, h := range now {
+		if slow := h.Slow != ""; slow && !wasSlow[h.NodeId] {
+			m.record(h.NodeId, "is slow", h.Slow)
+		} else if !slow && wasSlow[h.NodeId] {
+			m.record(h.NodeId, "is no longer slow", "")
+		}
+	}
+	return now
+}

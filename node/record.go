@@ -1,0 +1,73 @@
+package node
+
+import (
+	"fmt"
+	"sync"
+
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/events"
+	"github.com/cairndb/cairn/raftgroup"
+)
+
+// eventObserver records the events of the store and the transport, which are below the event log. It is safe for concurrent use.
+type eventObserver struct {
+	events *events.Log
+
+	mu      sync.Mutex
+	leading map[base.RangeID]uint64 // the term, for each range that this node leads
+	down    map[base.NodeID]bool
+}
+
+func newEventObserver(l *events.Log) *eventObserver {
+	return &eventObserver{events: l, leading: make(map[base.RangeID]uint64), down: make(map[base.NodeID]bool)}
+}
+
+// OnReplicaChanged implements store.ReplicaObserver. Shards record their leaders themselves.
+func (o *eventObserver) OnReplicaChanged(c raftgroup.StateChange) {
+	if c.Woken || c.Descriptor.GetShard() != nil {
+		return
+	}
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	e := eventpb.Event{Kind: eventpb.Kind_KIND_ELECTION, RangeId: uint64(c.Range)}
+	switch term, led := o.leading[c.Range]; {
+	case c.Role == raftgroup.Leader && c.Term != term:
+		o.leading[c.Range], e.Message = c.Term, fmt.Sprintf("became the leader in term %d", c.Term)
+	case c.Role != raftgroup.Leader && led:
+		delete(o.leading, c.Range)
+		e.Message, e.PeerNodeId = fmt.Sprintf("stopped leading after term %d", term), uint64(c.LeaderNode)
+	default:
+		return
+	}
+	o.events.Record(&e)
+}
+
+// PeerUp implements transport.PeerObserver.
+func (o *eventObserver) PeerUp(node base.NodeID) { o.onPeer(node, false, "is reachable again") }
+
+// PeerDown implements transport.PeerObserver.
+func (o *eventObserver) PeerDown(node base.NodeID, reason error) {
+	o.onPeer(node, true, fmt.Sprint("is unreachable: ", reason))
+}
+
+func (o *eventObserver) onPeer(node base.NodeID, down bool, what string) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.down[node] != down {
+		o.down[node] = down
+		o.events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_HEALTH, PeerNodeId: uint64(node), Message: node.String() + " " + what})
+	}
+}
+
+// recordServing returns setServing, with an event for each call.
+func (n *Node) recordServing(l *events.Log) func(bool) {
+	return func(ok bool) {
+		message := "stopped serving clients"
+		if ok {
+			message = fmt.Sprintf("serves clients (version %s, start %d)", n.cfg.Version, n.disk.Incarnation())
+		}
+		l.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_HEALTH, Message: message})
+		n.setServing(ok)
+	}
+}

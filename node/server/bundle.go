@@ -1,0 +1,114 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"io"
+	"slices"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/systable"
+)
+
+// bundleStream sends the files of a debug bundle.
+type bundleStream struct {
+	grpc.ServerStreamingServer[clusterpb.BundleResponse]
+}
+
+// Bundle sends the files of a node. Those from memory come first, so that a node with a stalled disk still delivers them.
+func (s *clusterService) Bundle(req *clusterpb.BundleRequest, stream grpc.ServerStreamingServer[clusterpb.BundleResponse]) error {
+	out, n := bundleStream{stream}, s.cfg.node()
+	if req.NodeId != 0 && base.NodeID(req.NodeId) != s.cfg.Identity().NodeID {
+		return s.relayBundle(req, out)
+	}
+	events, _ := n.Events.Read(&eventpb.Filter{SinceUnixMicros: req.SinceUnixMicros}, 0)
+	if err := addMessages(out, "events.jsonl", events...); err != nil {
+		return err
+	}
+	if err := n.Bundle(req.SinceUnixMicros, out.add); err != nil {
+		return err
+	}
+	st, err := s.cfg.nodeStatus(out.Context(), &clusterpb.NodeStatusRequest{Ranges: true, Shards: &clusterpb.ListShardsRequest{}})
+	if err != nil {
+		return err
+	}
+	if err := addMessages(out, "status.json", st); err != nil || !s.hasReplica(base.KeyspaceSys) {
+		return err
+	}
+	local := systable.Serializable(n.Router)
+	policies, policiesErr := systable.Policies(out.Context(), local)
+	operations, operationsErr := systable.Operations(out.Context(), local)
+	return errors.Join(policiesErr, operationsErr, addMessages(out, "policies.jsonl", policies...), addMessages(out, "operations.jsonl", operations...))
+}
+
+// relayBundle sends the files of another node. Of an older version it sends the status and the latest events, and then returns an error that says so.
+func (s *clusterService) relayBundle(req *clusterpb.BundleRequest, out bundleStream) error {
+	members := s.cfg.node().Members.Nodes()
+	i := slices.IndexFunc(members, func(r *metapb.NodeRecord) bool { return r.NodeId == req.NodeId })
+	if i < 0 || len(metadata.ValueFromIncomingContext(out.Context(), hopsHeader)) > 0 { // or another node has taken the address
+		return status.Errorf(codes.NotFound, "node %s not found: list the nodes with cairn node ls", base.NodeID(req.NodeId))
+	}
+	conn, err := s.cfg.Dial(members[i].Address)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close() }()
+	in, err := clusterpb.NewClusterClient(conn).Bundle(metadata.AppendToOutgoingContext(out.Context(), hopsHeader, "1"), req)
+	for err == nil {
+		var part *clusterpb.BundleResponse
+		if part, err = in.Recv(); err == nil {
+			err = out.Send(part)
+		}
+	}
+	switch {
+	case errors.Is(err, io.EOF):
+		return nil
+	case status.Code(err) == codes.Unimplemented:
+		return s.olderBundle(out.Context(), members[i], req.SinceUnixMicros, out)
+	}
+	return err
+}
+
+func (s *clusterService) olderBundle(ctx context.Context, n *metapb.NodeRecord, since int64, out bundleStream) error {
+	st, err := s.cfg.askNode(ctx, n, &clusterpb.NodeStatusRequest{Ranges: true, Events: &clusterpb.ListEventsRequest{Filter: &eventpb.Filter{SinceUnixMicros: since}}})
+	if err != nil {
+		return err
+	}
+	events := st.Events.GetEvents()
+	st.Events = nil
+	if err := errors.Join(addMessages(out, "events.jsonl", events...), addMessages(out, "status.json", st)); err != nil {
+		return err
+	}
+	return status.Errorf(codes.Unimplemented, "its version %s has no flight recorder: only its status and its latest events were collected", n.Version)
+}
+
+func (b bundleStream) add(name string, data []byte) error {
+	for part := range slices.Chunk(data, bundlePartBytes) {
+		if err := b.Send(&clusterpb.BundleResponse{Name: name, Data: part}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// addMessages sends a file with one line of JSON for each message.
+func addMessages[M proto.Message](b bundleStream, name string, messages ...M) (err error) {
+	var data []byte
+	for _, m := range messages {
+		if data, err = (protojson.MarshalOptions{UseProtoNames: true}).MarshalAppend(data, m); err != nil {
+			return err
+		}
+		data = append(data, '\n')
+	}
+	return b.add(name, data)
+}

@@ -1,0 +1,48 @@
+package server
+
+import (
+	"fmt"
+	"path"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/eventpb"
+)
+
+// slowCalls records the slow calls of one method as events, at most one per slowCallInterval. The next event counts the others.
+type slowCalls struct {
+	method string
+	record func(*eventpb.Event)
+
+	mu      sync.Mutex
+	next    time.Time
+	omitted int
+}
+
+// add records a call that took slowCall or longer. It leaves out the text of err, which may quote the request.
+func (s *slowCalls) add(took time.Duration, err error) {
+	if !clientRequest(s.method) || waitsForClients(s.method) || unbounded(s.method) {
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if time.Now().Before(s.next) {
+		s.omitted++
+		return
+	}
+	message := fmt.Sprintf("%s took %s: %s", path.Base(s.method), took.Round(time.Millisecond), status.Code(err))
+	if s.omitted > 0 {
+		message += fmt.Sprintf(" (earlier slow ones not recorded: %d)", s.omitted)
+	}
+	s.next, s.omitted = time.Now().Add(slowCallInterval), 0
+	s.record(&eventpb.Event{Kind: eventpb.Kind_KIND_SLOW_REQUEST, Message: message})
+}
+
+// recordEvent records an event, if the node is a member of a cluster.
+func (c *services) recordEvent(e *eventpb.Event) {
+	if n := c.node(); n != nil {
+		n.Events.Record(e)
+	}
+}
