@@ -9,6 +9,8 @@ http:
     - {selector: cairn.cluster.v1.Cluster.Status, get: /api/v1/status}
     - {selector: cairn.cluster.v1.Cluster.NodeStatus, get: /api/v1/node}
     - {selector: cairn.cluster.v1.Cluster.Check, post: /api/v1/check, body: "*"}
+    - {selector: cairn.cluster.v1.Cluster.WhatIf, post: /api/v1/what-if, body: "*"}
+    - {selector: cairn.cluster.v1.Cluster.Bundle, post: /api/v1/bundle, body: "*"}
     - {selector: cairn.cluster.v1.Cluster.ListEvents, get: /api/v1/events}
     - {selector: cairn.cluster.v1.Cluster.GetPolicy, get: /api/v1/policy}
     - {selector: cairn.cluster.v1.Cluster.SetPolicy, put: /api/v1/policy, body: "*"}

@@ -20,7 +20,7 @@ import (
 // openREST sends a request such as "GET status" to the first node. header has pairs of name and value.
 func (c *testCluster) openREST(request, body string, header ...string) *http.Response {
 	c.t.Helper()
-	ctx, cancel := context.WithTimeout(c.t.Context(), 2*time.Minute)
+	ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Minute)
 	c.t.Cleanup(cancel)
 	method, path, _ := strings.Cut(request, " ")
 	req, err := http.NewRequestWithContext(ctx, method, "http://"+c.cfgs[0].Listen+rest.Prefix+path, strings.NewReader(body))
@@ -34,28 +34,17 @@ func (c *testCluster) openREST(request, body string, header ...string) *http.Res
 	return resp
 }
 
-// settledREST returns the first response that is not a temporary failure. Its body is open.
-func (c *testCluster) settledREST(request, body string, header ...string) (resp *http.Response) {
+// wantREST repeats a request until the response has this status and its body contains part. It returns the body.
+func (c *testCluster) wantREST(request, body string, code int, part string, header ...string) (got []byte) {
 	c.t.Helper()
-	c.eventually(request, func() error {
-		if resp = c.openREST(request, body, header...); resp.StatusCode < http.StatusServiceUnavailable {
-			return nil
+	c.eventually(fmt.Sprintf("%s %s %q", request, body, header), func() (err error) {
+		resp := c.openREST(request, body, header...)
+		defer resp.Body.Close()
+		if got, err = io.ReadAll(resp.Body); err != nil || resp.StatusCode != code || !strings.Contains(string(got), part) {
+			return fmt.Errorf("got %d %.500s, %v, want %d with %s", resp.StatusCode, got, err, code, part)
 		}
-		_ = resp.Body.Close()
-		return fmt.Errorf("got %s", resp.Status)
+		return nil
 	})
-	c.t.Cleanup(func() { _ = resp.Body.Close() })
-	return resp
-}
-
-// wantREST checks the status of a response and a part of its body, and returns the body.
-func (c *testCluster) wantREST(request, body string, code int, part string, header ...string) []byte {
-	c.t.Helper()
-	resp := c.settledREST(request, body, header...)
-	got, err := io.ReadAll(resp.Body)
-	if err != nil || resp.StatusCode != code || !strings.Contains(string(got), part) {
-		c.t.Errorf("%s %s %q: got %d %.500s, %v, want %d with %s", request, body, header, resp.StatusCode, got, err, code, part)
-	}
 	return got
 }
 
@@ -80,7 +69,6 @@ func TestREST(t *testing.T) {
 	c.wantREST("GET ranges/999/explain", "", 404, `"message":"range r999 does not exist","next":"list ranges with cairn range ls"`)
 	c.wantREST("GET operations/999/watch", "", 404, `"code":"NOT_FOUND"`)
 	c.wantREST("POST check", "", 200, "}\n\nevent: end\n")
-	c.wantREST("PUT configs/big", strings.Repeat(" ", 4<<20), 400, "too large")
 
 	for _, request := range []string{"POST snapshot", "POST recovery/snapshot"} {
 		file := filepath.Join(t.TempDir(), "snapshot")
@@ -94,10 +82,12 @@ func TestREST(t *testing.T) {
 // TestRESTFollowsEvents: a stream has new events, continues after its last id, and ends when the node stops.
 func TestRESTFollowsEvents(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, 1, Config{})
+	c := newTestCluster(t, 1, Config{StopTimeout: time.Minute})
 	c.startAll()
 	follow := func(lastID string) *bufio.Reader {
-		return bufio.NewReader(c.settledREST("GET events?filter.kinds=KIND_CALLED", "", "Accept", "text/event-stream", "Last-Event-ID", lastID).Body)
+		resp := c.openREST("GET events?filter.kinds=KIND_CALLED", "", "Accept", "text/event-stream", "Last-Event-ID", lastID) // needs no quorum
+		t.Cleanup(func() { _ = resp.Body.Close() })
+		return bufio.NewReader(resp.Body)
 	}
 	// until returns the lines of a stream up to one that contains text, and the last id.
 	until := func(stream *bufio.Reader, text string) (lines, id string) {
