@@ -32,10 +32,11 @@ var clock = []string{"Now", "Since", "Until", "After", "AfterFunc", "NewTimer", 
 
 // clockAllowed lists the files below L4 that may read a clock, wait, or draw random numbers, with the reason. A replay does not run them.
 var clockAllowed = map[string]string{
-	"kv/engine/diskfaults.go": "injects delays of a slow disk in tests of real processes",
-	"client/clock.go":         "a session renews its lease, and tracks how long it is valid",
-	"client/pause.go":         "backoff between retries, with jitter against synchronized clients",
-	"transport/peer.go":       "backoff before a reconnect, with jitter against synchronized nodes",
+	"kv/engine/diskfaults.go":   "injects delays of a slow disk in tests of real processes",
+	"client/clock.go":           "a session renews its lease, and tracks how long it is valid",
+	"client/pause.go":           "backoff between retries, with jitter against synchronized clients",
+	"transport/peer.go":         "backoff before a reconnect, with jitter against synchronized nodes",
+	"node/tracing/operation.go": "ids of spans, which decide nothing",
 }
 
 // ruleCore: the core has no goroutines, locks, I/O, or random source of its own.
