@@ -2,9 +2,10 @@ package tracing
 
 import (
 	"context"
-	"crypto/rand"
 	"crypto/sha256"
+	"encoding/binary"
 	"fmt"
+	"math/rand/v2"
 	"strings"
 	"time"
 
@@ -71,11 +72,12 @@ func (g idGenerator) NewIDs(ctx context.Context) (id trace.TraceID, _ trace.Span
 	if seed, ok := ctx.Value(seedKey{}).([]byte); ok {
 		return trace.TraceID(seed), trace.SpanID(seed[len(id):])
 	}
-	rand.Read(id[:])
+	binary.BigEndian.PutUint64(id[:8], rand.Uint64())
+	binary.BigEndian.PutUint64(id[8:], rand.Uint64())
 	return id, g.NewSpanID(ctx, id)
 }
 
 func (idGenerator) NewSpanID(context.Context, trace.TraceID) (id trace.SpanID) {
-	rand.Read(id[:])
+	binary.BigEndian.PutUint64(id[:], rand.Uint64())
 	return id
 }
