@@ -149,10 +149,12 @@ func TestSieveAgreesWithThePlanner(t *testing.T) {
 					delete(left, n)
 				}
 			}
-			if d := x.Decision; len(d.Adds) == 1 && d.Goal != allocator.GoalRequested && !left[d.Adds[0]] {
+			searched := x.Decision.Goal != allocator.GoalJoint && x.Decision.Goal != allocator.GoalRequested // their nodes are given
+			if d := x.Decision; len(d.Adds) == 1 && searched && !left[d.Adds[0]] {
 				t.Fatalf("the sieve excludes the choice %+v: %+v", d, x.Sieve)
 			}
-			if x.Decision.Goal == allocator.GoalNone && strings.Contains(x.Why, "constraints exclude every node") && (len(left) > 0 || !x.Stuck) {
+			surplus := len(x.Range.Replicas) > w.placement(x.Range.Keyspace).Replicas // the planner seeks no place then, but a voter to drop
+			if x.Decision.Goal == allocator.GoalNone && !surplus && strings.Contains(x.Why, "constraints exclude every node") && (len(left) > 0 || !x.Stuck) {
 				t.Fatalf("%s, but %v pass the sieve, and stuck is %v: %+v", x.Why, left, x.Stuck, x.Sieve)
 			}
 		}

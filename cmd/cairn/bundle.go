@@ -29,6 +29,7 @@ const (
 	bundleNodeTimeout = time.Minute
 	bundleFanout      = 4
 	manifestFile      = "manifest.json"
+	eventsFile        = "events.jsonl" // in the directory of a node
 )
 
 // manifest describes a bundle, and is the output of cairn debug bundle. Scripts and cairn replay rely on its JSON: fields may only be added.

@@ -150,6 +150,7 @@ func (f *operateNode) ExplainRange(_ context.Context, req *clusterpb.ExplainRang
 		return nil, err
 	}
 	return &clusterpb.ExplainRangeResponse{Scheduler: 2, Explanation: &metapb.Explanation{Range: d, Decision: "n3 → n5", Reason: "n3 has failed", Goal: "replace",
+		FromNode: 3, Sieve: []*metapb.SieveRule{{Name: "free", Text: "holds no replica of it yet", Excluded: []uint64{1, 2, 3}}, {Name: "active", Text: "is active"}},
 		UnderWay: "adding a learner on n5", Advice: []string{"add a node", "restart n3"}, Candidates: []*metapb.Candidate{
 			{NodeId: 4, Against: []string{"cordoned", "disk full"}, Score: 2}, {NodeId: 5, Allowed: true, InFavour: []string{"new zone b"}, Score: 0.25},
 			{NodeId: 1, Holds: true, Allowed: true, Score: 0.5}, {NodeId: 6, Allowed: true, Score: 0.125}}}}, f.err

@@ -8,9 +8,11 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"math"
 	"path"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -56,7 +58,7 @@ type replay struct {
 
 func newReplay(e env) *cobra.Command {
 	c := &cobra.Command{
-		Use:   "replay BUNDLE",
+		Use:   "replay FILE",
 		Short: "Show the time before an incident, and run the planner again on what it saw",
 		Long: `Show the events of a bundle (cairn debug bundle), merged over all nodes by their clocks. Then run this binary's planner on each recorded input
 of that time, and report whether it decides the same. The same version always does, so a difference shows what another version would have done.
@@ -72,6 +74,8 @@ The exit code is 3 if the planner decides differently.`,
 	f.add(c)
 	c.Flags().DurationVar(&f.since, "since", 15*time.Minute, "show this `DURATION` before --until")
 	until := c.Flags().String("until", "", "end at this `TIME`, such as 2026-12-25T12:43:00Z (default: the end of the bundle)")
+	completeFlag(c, "node", bundleCompleter(func(nodes *nodeDirectory, e *eventpb.Event) string { return nodes.name(e.NodeId) }))
+	completeFlag(c, "range", bundleCompleter(func(_ *nodeDirectory, e *eventpb.Event) string { return fmt.Sprintf("r%d", e.RangeId) }))
 	output := addOutput(c)
 	c.RunE = func(_ *cobra.Command, args []string) error {
 		out, err := output.printer(e)
@@ -101,6 +105,25 @@ The exit code is 3 if the planner decides differently.`,
 		return r.print()
 	}
 	return c
+}
+
+// bundleCompleter completes the nodes or ranges of the events in the bundle that is the argument.
+func bundleCompleter(name func(*nodeDirectory, *eventpb.Event) string) cobra.CompletionFunc {
+	return func(_ *cobra.Command, args []string, _ string) ([]string, cobra.ShellCompDirective) {
+		names := map[string]bool{}
+		if bundle, m, err := openBundle(strings.Join(args, " ")); err == nil {
+			defer func() { _ = bundle.Close() }()
+			r, nodes := replay{bundle: bundle, filter: &eventpb.Filter{}, until: math.MaxInt64}, m.directory()
+			for _, n := range m.Nodes {
+				_ = r.readEvents(path.Join(n.dir(), eventsFile)) // complete what is readable
+			}
+			for _, e := range r.events {
+				names[name(nodes, e)] = true
+			}
+		}
+		delete(names, "r0")
+		return slices.Sorted(maps.Keys(names)), cobra.ShellCompDirectiveNoFileComp
+	}
 }
 
 func openBundle(file string) (*zip.ReadCloser, *manifest, error) {
@@ -137,7 +160,7 @@ func (r *replay) read(n manifestNode) {
 	if n.Problem != "" {
 		report("records of "+n.Name+" are missing", errors.New(n.Problem))
 	}
-	file := path.Join(n.dir(), "events.jsonl")
+	file := path.Join(n.dir(), eventsFile)
 	report(file, r.readEvents(file))
 	passes, _ := fs.Glob(r.bundle, path.Join(n.dir(), "passes", "*")) // the pattern is valid
 	for _, file := range passes {

@@ -42,8 +42,10 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 		p.Keyspaces[id] = withAgent(placement, r.ShardGroup)
 	}
 	p.EnsureDefaults()
-	p.Ranges = make(map[base.RangeID]allocator.Placement)
 	for id, r := range stored {
+		if len(r.Shards) > 0 && p.Ranges == nil {
+			p.Ranges = make(map[base.RangeID]allocator.Placement)
+		}
 		for _, shard := range r.Shards {
 			placement := p.Keyspaces[id]
 			if place(&placement, shard.Placement); len(shard.Placement.GetConstraints()) > 0 {

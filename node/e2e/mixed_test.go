@@ -134,6 +134,7 @@ func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 	for i, p := range c.procs {
 		if c.replaceBinary(p, p, binary); i == 1 {
 			c.useWholeAPI("up")
+			c.wantOutput(`version 0\.1\.0\S* has no flight recorder`, "debug bundle "+filepath.Join(t.TempDir(), "bundle.zip"))
 			c.wantOutput(`db\d last ran 0\.1\.0.*\nexit 1`, "upgrade finalize")
 		}
 	}

@@ -71,7 +71,9 @@ func (s policyScope) replace(old, p *metapb.PolicyRecord) (*metapb.PolicyRecord,
 	if err := policy.Check(set); err != nil || s.shard == nil {
 		return set, err
 	}
-	return policy.WithShard(old, &metapb.ShardPolicy{Shard: *s.shard, RangeId: uint64(s.rangeID), Placement: set.Placement})
+	own := &metapb.ShardPolicy{Shard: *s.shard, RangeId: uint64(s.rangeID), Placement: set.Placement}
+	set.Placement, set.Cluster = old.Placement, nil
+	return policy.WithShard(set, own)
 }
 
 // stored returns the scope's record, which is empty if there is none.
