@@ -66,7 +66,7 @@ func TestExceptions(t *testing.T) {
 		}
 		used := false
 		for _, s := range tree.source {
-			used = used || s.path == file && len(tree.calls(s, "time", clock, "")) > 0
+			used = used || s.path == file && len(tree.calls(s, "time", clock, ""))+len(tree.calls(s, "math/rand/v2", nil, "")) > 0
 		}
 		if !used {
 			t.Errorf("clockAllowed[%q] is not needed: delete it", file)
