@@ -24,6 +24,8 @@ var (
 	VersionSecurity = Version{0, 2}
 	// VersionLogFormats allows log segments, which an older binary would ignore, and entries with several commands, which it cannot apply.
 	VersionLogFormats = Version{0, 2}
+	// VersionShardPolicies allows policies for single shards. An older scheduler would ignore them, and move the shard back.
+	VersionShardPolicies = Version{0, 2}
 )
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)

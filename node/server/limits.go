@@ -4,6 +4,12 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// slowCall is the duration from which a client's request becomes an event: longer than a failover. With slowCallInterval between two events of a method,
+	// the event log holds hours of them.
+	slowCall         = 500 * time.Millisecond
+	slowCallInterval = 10 * time.Second
+	// bundlePartBytes keeps the messages of a debug bundle far below gRPC's limit.
+	bundlePartBytes = 256 << 10
 	// serverBufferBytes is the size of a connection's read and write buffer in grpc-go. In BenchmarkPut of node/server, with 256 clients on 8 connections and two
 	// cores, 128 KiB was 4 % faster than gRPC's 32 KiB. 64 KiB is a compromise with memory usage.
 	serverBufferBytes = 64 << 10
@@ -36,7 +42,7 @@ const (
 	httpIdleTimeout   = 3 * time.Minute
 	// scrapesInFlight limits concurrent scrapes of the metrics: two Prometheus servers, and some manual requests.
 	scrapesInFlight = 4
-	// MetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series, as many as all others of a node.
+	// MetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series, twice as many as all others of a node.
 	MetricsKeyspaces = 50
 	// maxListedShards and maxListedEvents keep a response at a few MB, even with long error texts.
 	maxListedShards = 2000
