@@ -90,7 +90,8 @@ Exit codes:
       a newer version, or the cluster removed or rejected the node
   75  with --supervised: stopped for cairn restart
 
-With systemd, set Restart=on-failure and RestartPreventExitStatus=10.`,
+With systemd, set Type=notify, Restart=on-failure and RestartPreventExitStatus=10, and with --binaries also NotifyAccess=all. The node
+reports that it is ready when it serves, or when it has waited 10 seconds for its cluster.`,
 		Example: `  # three nodes that create a cluster; --join is the same for all
   cairn start --store ./n1 --listen 127.0.0.1:7401 --bootstrap-expect 3 \
     --join 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403
@@ -130,6 +131,7 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 	if f.binaries != "" && launcher == "" {
 		return runLauncher(ctx, f.store, f.binaries, cfg.Logger)
 	}
+	systemd := takeNotifier(e, cfg.Logger)
 	if f.postgres != "" {
 		agent, err := findPostgresAgent(f.postgres)
 		if err != nil {
@@ -142,7 +144,7 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 		debug.SetGCPercent(gcPercent)
 	}
 	p := &process{store: f.store, binaries: f.binaries, launcher: launcher, command: f.restartCommand, supervised: f.supervised || f.binaries != "",
-		log: cfg.Logger, requested: make(chan *metapb.RestartTarget, 1)}
+		systemd: systemd, log: cfg.Logger, requested: make(chan *metapb.RestartTarget, 1)}
 	cfg.Process = p
 	return withExitCode(runNode(ctx, e, cfg, p, f.pprof))
 }
@@ -333,14 +335,17 @@ func runNode(ctx context.Context, e env, cfg node.Config, p *process, pprofAddre
 		return err
 	}
 	cfg.Logger.Info("node started", "address", cfg.Advertise, "store", cfg.StoreDir, "version", version)
-	ready := n.Ready()
+	ready, waiting := n.Ready(), time.After(startWait)
 	var proven <-chan time.Time
 	for {
 		select {
 		case <-ready:
 			cfg.Logger.Info("ready to serve client requests", "address", cfg.Advertise)
 			showFirstToken(e, &cfg)
-			ready, proven = nil, time.After(trialTime) // log it once
+			p.systemd.ready("version " + version + " serves at " + cfg.Advertise)
+			ready, waiting, proven = nil, nil, time.After(trialTime) // log it once
+		case <-waiting:
+			p.systemd.ready("waiting for the cluster; the log has the reason")
 		case <-proven:
 			p.endTrial()
 		case <-p.requested:

@@ -68,6 +68,7 @@ type process struct {
 	launcher   string // version of that launcher, which can also start itself
 	command    string
 	supervised bool
+	systemd    notifier
 	log        *slog.Logger
 	requested  chan *metapb.RestartTarget // capacity 1: a node restarts once
 }
@@ -184,5 +185,5 @@ func (p *process) restart(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return syscall.Exec(self, os.Args, os.Environ())
+	return syscall.Exec(self, os.Args, p.systemd.environ())
 }

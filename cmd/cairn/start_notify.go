@@ -1,0 +1,55 @@
+package main
+
+import (
+	"log/slog"
+	"net"
+	"os"
+	"time"
+)
+
+// notifyEnv names the socket at which systemd waits for the state of a service with Type=notify (man sd_notify).
+const notifyEnv = "NOTIFY_SOCKET"
+
+// startWait is how long systemctl start waits for a running node to serve. After that the node probably needs other nodes or cairn init, and must block
+// neither the boot nor the operator who is about to start them.
+const startWait = 10 * time.Second
+
+// notifyTimeout keeps a supervisor that does not read its socket from blocking the node.
+const notifyTimeout = time.Second
+
+// notifier reports the node's state to systemd. Without a socket it does nothing.
+type notifier struct {
+	socket string
+	log    *slog.Logger
+}
+
+// takeNotifier removes the socket from the environment. Otherwise the node's children, such as PostgreSQL, would report their own state as that of the node.
+func takeNotifier(e env, log *slog.Logger) notifier {
+	n := notifier{e.getenv(notifyEnv), log}
+	_ = os.Unsetenv(notifyEnv) // the name is valid
+	return n
+}
+
+// environ returns the environment for a binary that replaces this process.
+func (n notifier) environ() []string {
+	if n.socket == "" {
+		return os.Environ()
+	}
+	return append(os.Environ(), notifyEnv+"="+n.socket)
+}
+
+// ready ends the start of the service, and sets the line that systemctl status shows. It may be called again.
+func (n notifier) ready(status string) {
+	if n.socket == "" {
+		return
+	}
+	conn, err := net.Dial("unixgram", n.socket)
+	if err == nil {
+		defer conn.Close()
+		_ = conn.SetDeadline(time.Now().Add(notifyTimeout)) // the connection is open
+		_, err = conn.Write([]byte("READY=1\nSTATUS=" + status))
+	}
+	if err != nil {
+		n.log.Warn("cannot notify systemd", "error", err)
+	}
+}
