@@ -1,9 +1,11 @@
 package main
 
 import (
+	"archive/tar"
 	"context"
 	"crypto/x509"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -46,12 +48,11 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
   . app/env && etcdctl get greeting`,
 		Args: cobra.ExactArgs(1),
 	}
-	dir := c.Flags().String("out", "", "write the files to `DIR` (required)")
+	dir := addOut(c)
 	ttl := c.Flags().Duration("ttl", trust.UserLifetime, "the certificate expires after `DURATION`")
-	_ = c.MarkFlagRequired("out") // the flag was just defined
 	c.ValidArgsFunction = completeCertificates(e, func(c *trustpb.CertificateRecord) string { return c.User })
 	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
-		record, err := issueCertificate(ctx, conn, args[0], *dir, *ttl)
+		record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
 		if err != nil {
 			return err
 		}
@@ -59,13 +60,25 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
 		if noUser(ctx, accesspb.NewUsersClient(conn), hasRole) {
 			fmt.Fprintf(e.err, "warning: user %s has no role: give it one with cairn user grant %[1]s --role ROLE\n", args[0])
 		}
+		if *dir == toStdout {
+			return nil
+		}
 		return out.certificates([]*trustpb.CertificateRecord{record})
 	})
 	return c
 }
 
-// issueCertificate creates a key, has the cluster sign it for a user, and writes a client's files to dir. A ttl of 0 is the default.
-func issueCertificate(ctx context.Context, conn *grpc.ClientConn, user, dir string, ttl time.Duration) (*trustpb.CertificateRecord, error) {
+// toStdout is the value of --out that writes a tar archive to standard output. A container without a shell has no other way to hand out files.
+const toStdout = "-"
+
+func addOut(c *cobra.Command) *string {
+	dir := c.Flags().String("out", "", "write the files to `DIR`; with -, print only a tar archive of them (required)")
+	_ = c.MarkFlagRequired("out") // the flag was just defined
+	return dir
+}
+
+// issueCertificate creates a key, has the cluster sign it for a user, and writes a client's files to dir or stdout. A ttl of 0 is the default.
+func issueCertificate(ctx context.Context, conn *grpc.ClientConn, user, dir string, stdout io.Writer, ttl time.Duration) (*trustpb.CertificateRecord, error) {
 	key, err := pki.NewKey()
 	if err != nil {
 		return nil, err
@@ -78,25 +91,46 @@ func issueCertificate(ctx context.Context, conn *grpc.ClientConn, user, dir stri
 	if err != nil {
 		return nil, err
 	}
-	if dir, err = filepath.Abs(dir); err != nil {
-		return nil, err
-	}
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return nil, err
+	home := "." // of the files
+	if dir != toStdout {
+		if home, err = filepath.Abs(dir); err != nil {
+			return nil, err
+		}
+		if err := os.MkdirAll(home, 0o700); err != nil {
+			return nil, err
+		}
 	}
 	resp, err := trustpb.NewTrustClient(conn).IssueCertificate(ctx, &trustpb.IssueCertificateRequest{User: user, PublicKey: public, TtlMicros: ttl.Microseconds()})
 	if err != nil {
 		return nil, err
 	}
-	for name, data := range map[string][]byte{
+	files := map[string][]byte{
 		client.CAFile: pki.EncodeCertificates(resp.Authorities...), client.CertFile: pki.EncodeCertificates(resp.Chain...), client.KeyFile: private,
-		"env": envFile(dir, resp.Addresses),
-	} {
-		if err := renameio.WriteFile(filepath.Join(dir, name), data, 0o600, renameio.WithTempDir(dir), renameio.WithStaticPermissions(0o600)); err != nil {
+		"env": envFile(home, resp.Addresses),
+	}
+	if dir == toStdout {
+		return resp.Record, writeTar(stdout, files)
+	}
+	for name, data := range files {
+		if err := renameio.WriteFile(filepath.Join(home, name), data, 0o600, renameio.WithTempDir(home), renameio.WithStaticPermissions(0o600)); err != nil {
 			return nil, err
 		}
 	}
 	return resp.Record, nil
+}
+
+// writeTar writes an archive of files that only their owner can read.
+func writeTar(out io.Writer, files map[string][]byte) error {
+	w := tar.NewWriter(out)
+	for name, data := range files {
+		if err := w.WriteHeader(&tar.Header{Name: name, Size: int64(len(data)), Mode: 0o600, ModTime: time.Now().Truncate(time.Second)}); err != nil {
+			return err
+		}
+		if _, err := w.Write(data); err != nil {
+			return err
+		}
+	}
+	return w.Close()
 }
 
 // envFile returns a script that sets the variables of cairn and etcdctl. In bash and zsh it finds its own directory; other shells use dir.

@@ -72,8 +72,7 @@ role and another certificate. For a user whose certificate comes from your own C
 		Args: cobra.ExactArgs(1),
 	}
 	role, keyspace := addRoleFlags(c, e)
-	dir := c.Flags().String("out", "", "write the files to `DIR` (required)")
-	_ = c.MarkFlagRequired("out") // the flag was just defined
+	dir := addOut(c)
 	ttl := c.Flags().Duration("ttl", trust.UserLifetime, "the certificate expires after `DURATION`")
 	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
 		if err := pki.CheckUser(args[0]); err != nil {
@@ -82,8 +81,8 @@ role and another certificate. For a user whose certificate comes from your own C
 		if _, err := accesspb.NewUsersClient(conn).GrantRole(ctx, &accesspb.GrantRoleRequest{User: args[0], Role: *role, Keyspace: *keyspace}); err != nil {
 			return err
 		}
-		record, err := issueCertificate(ctx, conn, args[0], *dir, *ttl)
-		if err != nil {
+		record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)
+		if err != nil || *dir == toStdout {
 			return err
 		}
 		until := expiry(record.ExpiresUnixMicros)
