@@ -22,6 +22,12 @@ build: ## build bin/cairn and its agents for PostgreSQL and etcd, static
 shardkv: ## build bin/shardkv, the sample database
 	CGO_ENABLED=0 go build -trimpath -buildvcs=$(VCS) -o bin/shardkv ./cmd/shardkv
 
+.PHONY: release
+release: ## build binaries, Debian packages, container images and SBOMs for amd64 and arm64 into out/release (needs git and dpkg-deb)
+	go build -C tools/release -trimpath -buildvcs=false -o ../../bin/release .
+	rm -rf out/release
+	bin/release -out out/release
+
 .PHONY: demo
 demo: build shardkv etcdctl ## run a small sharded database on this machine: three processes, each with a Cairn node
 	bin/cairn demo --database bin/shardkv
@@ -38,6 +44,10 @@ test-servers: ## test the agents with real servers of PostgreSQL and etcd (needs
 .PHONY: test-rollouts
 test-rollouts: ## test rollouts, restarts, and the upgrade from the previous version under load, with real processes (needs git's history; 5 minutes)
 	go test -count=1 -timeout 25m -v ./node/e2e -run 'Test(Rollouts|Upgrade).*UnderLoad' -rollouts
+
+.PHONY: test-packages
+test-packages: ## test the Debian package, the image, the manifests for Kubernetes, and that releases are reproducible (root)
+	tools/release/test.sh $(PACKAGES_FLAGS)
 
 # Without node/e2e, which tests the released binary, and the core, the simulator and the checks of the source, which start no goroutines.
 SHELL_PACKAGES = $$(go list ./... | grep -vE '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys|linearizability/(sim|workloads|models|checkers|mutants)|linearizability)$$')

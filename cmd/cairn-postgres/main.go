@@ -83,7 +83,8 @@ the server's headers. Agents that start afterwards use it.`,
   cairn-postgres install-module --bin-dir /opt/pg18/bin --output ./cairn.so`,
 		Args: cobra.NoArgs,
 	}
-	dirs := c.Flags().StringSlice("bin-dir", postgres.BinDirs(), "build for the PostgreSQL whose programs are in `DIR`")
+	dirs := c.Flags().StringSlice("bin-dir", postgres.BinDirs(), "build for the PostgreSQL whose programs are in `DIR` (default: all installed versions)")
+	c.Flags().Lookup("bin-dir").DefValue = "[]" // the help becomes a man page, which must not depend on this machine
 	output := c.Flags().String("output", "", "write the module for the last version to `FILE` instead")
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		if len(*dirs) == 0 {

@@ -1,0 +1,124 @@
+package main
+
+import (
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"time"
+)
+
+// Man pages are converted from the output of --help. Unlike cobra/doc, that needs no Markdown parser in the binaries, keeps tables and the names of the
+// flags' values, and also covers a program that does not use cobra.
+
+// completions are the paths at which shells look for the completion of a program.
+var completions = map[string]string{
+	"bash": "share/bash-completion/completions/%s",
+	"fish": "share/fish/vendor_completions.d/%s.fish",
+	"zsh":  "share/zsh/vendor-completions/_%s",
+}
+
+var (
+	heading = regexp.MustCompile(`(?m)^(Usage|Aliases|Examples|Available Commands|Flags|Global Flags):\n|^Use ".*" for more information.*\n`)
+	item    = regexp.MustCompile(`(?m)^ +(\S.*?)  +(\S.*)$`) // a flag and its description
+	command = regexp.MustCompile(`(?m)^  (\S+) +(.*)$`)      // a subcommand and its summary
+	escape  = strings.NewReplacer(`\`, `\e`, "-", `\-`, "'", `\(aq`, "`", `\(ga`, "~", `\(ti`, "^", `\(ha`, "\n.", "\n\\&.").Replace
+)
+
+// generateManuals returns the man pages and completions of the programs in dir.
+func (r *release) generateManuals(dir string) (tree, error) {
+	files := tree{}
+	for p, summary := range map[string]string{
+		"cairn": "Cluster manager for distributed databases", "cairn-postgres": "Run PostgreSQL under Cairn", "cairn-etcd": "Run etcd under Cairn",
+	} {
+		if err := r.addPages(files, dir, []string{p}, summary); err != nil {
+			return nil, err
+		}
+	}
+	for _, p := range []string{"cairn", "cairn-postgres"} {
+		for shell, path := range completions {
+			script, err := output(exec.Command(filepath.Join(dir, p), "completion", shell))
+			if err != nil {
+				return nil, err
+			}
+			files[fmt.Sprintf(path, p)] = file{data: []byte(script), mode: 0o644}
+		}
+	}
+	return files, nil
+}
+
+// addPages adds the page of a command, and those of its subcommands.
+func (r *release) addPages(files tree, dir string, words []string, summary string) error {
+	cmd := exec.Command(filepath.Join(dir, words[0]), words[1:]...)
+	cmd.Args = append(cmd.Args, "--help")
+	cmd.Env = []string{"CAIRN_HOST=127.0.0.1:7400"} // otherwise the default of --host depends on whether this machine runs a node
+	help, err := cmd.CombinedOutput()
+	if err != nil {
+		return fmt.Errorf("%s: %w\n%s", cmd, err, help)
+	}
+	page, subcommands := r.manPage(words, summary, string(help))
+	files["share/man/man1/"+strings.Join(words, "-")+".1.gz"] = file{data: compress([]byte(page)), mode: 0o644}
+	for _, sub := range subcommands {
+		if err := r.addPages(files, dir, append(words[:len(words):len(words)], sub.name), sub.summary); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+type subcommand struct{ name, summary string }
+
+// manPage converts the help of a command to roff.
+func (r *release) manPage(words []string, summary, help string) (page string, subcommands []subcommand) {
+	bodies := heading.Split(help, -1)
+	sections := map[string]string{}
+	for i, m := range heading.FindAllStringSubmatch(help, -1) {
+		sections[m[1]] = bodies[i+1]
+	}
+	name := strings.Join(words, "-")
+	var commands, options, parent string
+	for _, m := range command.FindAllStringSubmatch(sections["Available Commands"], -1) {
+		if m[1] != "help" && m[1] != "completion" { // cobra's own
+			subcommands = append(subcommands, subcommand{m[1], m[2]})
+			commands += fmt.Sprintf(".TP\n.BR %s (1)\n%s\n", escape(name+"-"+m[1]), escape(m[2]))
+		}
+	}
+	for _, m := range item.FindAllStringSubmatch(sections["Flags"]+sections["Global Flags"], -1) {
+		options += fmt.Sprintf(".TP\n\\fB%s\\fR\n\\&%s\n", escape(m[1]), escape(m[2]))
+	}
+	if len(words) > 1 {
+		parent = fmt.Sprintf(".BR %s (1)\n", escape(strings.Join(words[:len(words)-1], "-")))
+	}
+
+	page = fmt.Sprintf(".TH %s 1 %s \"Cairn %s\" \"Cairn Manual\"\n.nh\n.ad l\n", strings.ToUpper(name), r.date.Format(time.DateOnly), r.version)
+	for _, s := range []struct{ title, body string }{
+		{"NAME", escape(name + " - " + summary + "\n")},
+		{"SYNOPSIS", paragraphs(sections["Usage"])},
+		{"DESCRIPTION", paragraphs(bodies[0])},
+		{"ALIASES", paragraphs(sections["Aliases"])},
+		{"COMMANDS", commands},
+		{"OPTIONS", options},
+		{"EXAMPLES", paragraphs(sections["Examples"])},
+		{"SEE ALSO", parent},
+	} {
+		if s.body != "" {
+			page += ".SH " + s.title + "\n" + s.body
+		}
+	}
+	return page, subcommands
+}
+
+// paragraphs converts text to roff. Paragraphs with indented lines keep their layout.
+func paragraphs(text string) string {
+	var all []string
+	for p := range strings.SplitSeq(strings.Trim(text, "\n"), "\n\n") {
+		switch p = escape("\n" + p + "\n"); {
+		case strings.Contains(p, "\n "):
+			all = append(all, ".nf"+p+".fi\n")
+		case strings.TrimSpace(p) != "":
+			all = append(all, p[1:])
+		}
+	}
+	return strings.Join(all, ".PP\n")
+}
