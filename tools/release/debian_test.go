@@ -106,8 +106,8 @@ func TestDebianPackage(t *testing.T) {
 	_, next := artifact(t, "next", "deb")
 
 	m.dpkg("--install /mnt/current/*.deb")
-	// Both report most problems without failing. Those of the machine's other units do not matter.
-	if got := m.run("dpkg --verify cairn; systemd-analyze verify --man=no --recursive-errors=no " + unitFile + " 2>&1"); got != "" {
+	// Both report some problems without failing. Those of the machine's other units do not matter.
+	if got := m.run("dpkg --verify cairn; systemd-analyze verify --man=no --recursive-errors=no " + unitFile + " 2>&1 || echo failed"); got != "" {
 		t.Errorf("the installed files have problems:\n%s", got)
 	}
 	t.Log(m.run("report=$(systemd-analyze security --offline=yes --threshold=25 " + unitFile + "); echo \"$report\" | tail -1"))
