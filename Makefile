@@ -22,6 +22,12 @@ build: ## build bin/cairn and its agents for PostgreSQL and etcd, static
 shardkv: ## build bin/shardkv, the sample database
 	CGO_ENABLED=0 go build -trimpath -buildvcs=$(VCS) -o bin/shardkv ./cmd/shardkv
 
+.PHONY: release
+release: ## build binaries, Debian packages, container images and SBOMs for amd64 and arm64 into out/release (needs git and dpkg-deb)
+	go build -C tools/release -trimpath -buildvcs=false -o ../../bin/release .
+	rm -rf out/release
+	bin/release -out out/release
+
 .PHONY: demo
 demo: build shardkv etcdctl ## run a small sharded database on this machine: three processes, each with a Cairn node
 	bin/cairn demo --database bin/shardkv
@@ -43,6 +49,10 @@ test-rollouts: ## test rollouts, restarts, and the upgrade from the previous ver
 test-monitoring: ## test the dashboard and the alerts with a real Prometheus that scrapes real nodes (needs prometheus and promtool)
 	@if ! type prometheus promtool >/dev/null 2>&1; then echo "SKIPPED test-monitoring: install the package prometheus"; exit 0; fi; \
 	go test -count=1 -v ./node/e2e -run TestMonitoring -monitoring
+
+.PHONY: test-packages
+test-packages: ## test the Debian package, the image, the manifests for Kubernetes, and that releases are reproducible (root)
+	tools/release/test.sh $(PACKAGES_FLAGS)
 
 # Without node/e2e, which tests the released binary, and the core, the simulator and the checks of the source, which start no goroutines.
 SHELL_PACKAGES = $$(go list ./... | grep -vE '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys|linearizability/(sim|workloads|models|checkers|mutants)|linearizability)$$')
