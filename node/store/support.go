@@ -139,9 +139,8 @@ func (p *supports) pass() (next base.Instant) {
 	p.notifyLoops(endedPromises(ended), nil, lost)
 	probe := false
 	if len(p.sharedReplicas) > 0 {
-		if at := p.req.ProbeAt(); at > now {
-			next = min(next, at)
-		} else if !p.probing {
+		due, at := p.req.Probe(now)
+		if next = min(next, at); due && !p.probing {
 			probe, p.probing = true, true
 		}
 	}
@@ -224,7 +223,9 @@ func (s *Store) HandleSupport(from base.NodeID, frame []byte) error {
 func (p *supports) onRequest(from base.NodeID, q support.Request) error {
 	p.mu.Lock()
 	before, _, _ := p.sup.Supports(from)
-	a, ended, err := p.sup.Requested(p.s.Now(), from, q)
+	now := p.s.Now()
+	a, ended, err := p.sup.Requested(now, from, q)
+	due := err == nil && p.req.Join(now, q)
 	promised := endedPromises(ended)
 	fresh := err == nil && a.Token != before
 	if fresh {
@@ -235,7 +236,7 @@ func (p *supports) onRequest(from base.NodeID, q support.Request) error {
 	if err != nil {
 		return err
 	}
-	if fresh {
+	if fresh || due {
 		p.signal()
 	}
 	p.send(from, &rangepb.SupportFrame{Answer: &rangepb.SupportAnswer{

@@ -25,6 +25,7 @@ type peer struct {
 	token     Token
 	until     base.Instant  // end of the support under token, on this node's clock
 	valid     bool          // the support had not expired at the last call of Lost
+	connected base.Instant  // arrival of the first answer of the peer's current process
 	roundTrip time.Duration // smoothed round-trip time of requests; 0 if unknown
 	inflight  []inflight    // unanswered requests, oldest first; at most maxInflight
 }
@@ -40,6 +41,9 @@ const maxInflight = 16
 
 // slowFor is how long a node requests longer support after a late request or answer. On an overloaded machine or a slow
 // network, short promises would expire, and the resulting elections would add load.
+//
+// The delays of a start predict nothing, and do not count: the first request waits for the store to open and for
+// loans to end, and those before a peer's first answer wait for its connection.
 const slowFor = 5 * time.Second
 
 // Ask is a request to send to a node.
@@ -87,6 +91,16 @@ func (r *Requester) Busy(now base.Instant, busy bool) {
 	r.busy = busy
 }
 
+// Join is called with each request of a peer, and reports whether it made this node's requests due. An idle node sends
+// them together with those of an idle peer if at least half of its interval has passed. So idle nodes fall into step,
+// and each wakes up once per interval, instead of once for itself and once for every peer.
+func (r *Requester) Join(now base.Instant, q Request) (due bool) {
+	if due = !r.busy && q.Duration >= r.cfg.IdleDuration && r.nextRequestAt.Sub(now) <= r.cfg.IdleInterval/2; due {
+		r.nextRequestAt = min(r.nextRequestAt, now)
+	}
+	return due
+}
+
 // Synced records the completion of a synced write that started at began.
 func (r *Requester) Synced(began base.Instant) { r.lastSync = max(r.lastSync, began) }
 
@@ -94,9 +108,16 @@ func (r *Requester) Synced(began base.Instant) { r.lastSync = max(r.lastSync, be
 // a node that cannot write must not lead. The caller should then make a small synced write and report it with Synced.
 func (r *Requester) DiskStale(now base.Instant) bool { return now.Sub(r.lastSync) >= r.diskLimit() }
 
-// ProbeAt returns the time at which to write to the disk if there were no other writes. This is early enough to keep an
-// idle disk from becoming stale.
-func (r *Requester) ProbeAt() base.Instant { return r.lastSync.Add(r.diskLimit() / 2) }
+// Probe reports whether to write to the disk now, because there were no other writes, and otherwise when to ask again.
+// This is early enough to keep an idle disk from becoming stale. An idle node does not wake up for it: its next requests
+// are due within half of the limit.
+func (r *Requester) Probe(now base.Instant) (due bool, next base.Instant) {
+	at := r.lastSync.Add(r.diskLimit() / 2)
+	if at <= now || !r.busy {
+		return at <= now, base.Never
+	}
+	return false, at
+}
 
 func (r *Requester) diskLimit() time.Duration {
 	if r.busy {
@@ -113,18 +134,18 @@ func (r *Requester) Due(now base.Instant) (asks []Ask, next base.Instant) {
 	if now < r.nextRequestAt {
 		return nil, r.nextRequestAt
 	}
-	if now.Sub(r.nextRequestAt) > r.cfg.Interval/2 {
+	if r.seq > 0 && now.Sub(r.nextRequestAt) > r.cfg.Interval/2 {
 		r.slowUntil = now.Add(slowFor)
 	}
-	// Jitter prevents many nodes from sending at the same time.
-	interval, duration := r.cfg.Interval, r.cfg.Duration
+	// Jitter prevents many busy nodes from sending at the same time. Idle ones do so on purpose (Join).
+	interval, jitter, duration := r.cfg.Interval, r.cfg.Interval/4, r.cfg.Duration
 	if now < r.slowUntil {
 		duration = max(duration, r.cfg.IdleDuration)
 	}
 	if !r.busy {
 		interval, duration = r.cfg.IdleInterval, r.cfg.IdleDuration
 	}
-	r.nextRequestAt = now.Add(interval - time.Duration(r.rand.Int63n(int64(interval/4)+1)))
+	r.nextRequestAt = now.Add(interval - time.Duration(r.rand.Int63n(int64(jitter)+1)))
 	if r.DiskStale(now) {
 		r.nextRequestAt = now.Add(r.cfg.Interval / 4) // retry soon after the disk recovers
 		return nil, r.nextRequestAt
@@ -166,6 +187,9 @@ func (r *Requester) Answered(now base.Instant, from base.NodeID, a Answer) (fres
 	}
 	f := p.inflight[i]
 	p.inflight = slices.Delete(p.inflight, i, i+1)
+	if p.token.Incarnation < a.Token.Incarnation {
+		p.connected = now
+	}
 	if p.token.Less(a.Token) {
 		p.token, p.until, p.valid = a.Token, 0, false
 	}
@@ -174,7 +198,7 @@ func (r *Requester) Answered(now base.Instant, from base.NodeID, a Answer) (fres
 	} else {
 		p.roundTrip += (trip - p.roundTrip) / 8
 	}
-	if now.Sub(f.sent) > r.cfg.Duration/4 {
+	if f.sent >= p.connected && now.Sub(f.sent) > r.cfg.Duration/4 {
 		r.slowUntil = now.Add(slowFor)
 	}
 	p.until = max(p.until, f.sent.Add(relianceOf(f.duration)))

@@ -2,6 +2,7 @@ package support
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 	"time"
 
@@ -149,8 +150,9 @@ func TestStalledDiskAsksNobody(t *testing.T) {
 	if asks, _ := r.Due(1200 * ms); len(asks) != 1 {
 		t.Errorf("got %d requests after the disk has recovered", len(asks))
 	}
-	if at := r.ProbeAt(); at != 999*ms+250*ms {
-		t.Errorf("next probe at %d", at/ms)
+	r.Busy(1200*ms, true)
+	if due, at := r.Probe(1200 * ms); due || at != 999*ms+250*ms {
+		t.Errorf("probe due: %t, next at %d", due, at/ms)
 	}
 }
 
@@ -284,4 +286,87 @@ func TestCheckDetectsExcessiveDrift(t *testing.T) {
 		}
 	}
 	t.Error("found no violated promise with clocks that are wrong by 30 %")
+}
+
+// busy makes r the requester of a node with an active range and a healthy disk.
+func busy(r *Requester, now base.Instant) *Requester {
+	r.Busy(now, true)
+	r.Synced(now)
+	return r
+}
+
+func TestOnlyDelaysAfterTheStartLengthenSupport(t *testing.T) {
+	r := must[*Requester](t)(NewRequester(Config{Self: 1, Incarnation: 2}, 0))
+	r.SetPeers(0, []base.NodeID{2})
+	now := 700 * ms // the store has opened, and loans have ended
+	for _, c := range []struct {
+		after string
+		peer  base.Incarnation
+		trip  base.Instant
+		want  time.Duration
+	}{
+		{"a slow connection", 1, 79 * ms, SupportDuration},
+		{"a quick answer", 1, ms, SupportDuration},
+		{"a slow connection to the restarted peer", 2, 79 * ms, SupportDuration},
+		{"a late answer", 2, 79 * ms, SupportIdleDuration},
+	} {
+		q := ask(t, busy(r, now), now)
+		r.Answered(now+c.trip, 2, Answer{2, q.Seq, Token{c.peer, 1}})
+		now += 80 * ms
+		if got := ask(t, busy(r, now), now).Duration; got != c.want {
+			t.Errorf("after %s: got a request for %s, want %s", c.after, got, c.want)
+		}
+		now += 80 * ms
+	}
+}
+
+func TestLateRequestLengthensSupport(t *testing.T) {
+	r := must[*Requester](t)(NewRequester(Config{Self: 1, Incarnation: 1}, 0))
+	r.SetPeers(0, []base.NodeID{2})
+	ask(t, busy(r, 0), 0)
+	if got := ask(t, busy(r, 150*ms), 150*ms).Duration; got != SupportIdleDuration {
+		t.Errorf("got a request for %s, want %s", got, SupportIdleDuration)
+	}
+}
+
+// TestIdleNodesWakeUpTogether: three idle nodes that start at different times do all their work at the same instants,
+// and no disk becomes stale.
+func TestIdleNodesWakeUpTogether(t *testing.T) {
+	var nodes [3]*Requester
+	var next [3]base.Instant
+	for i := range nodes {
+		next[i] = base.Instant(i) * 130 * ms
+		nodes[i] = must[*Requester](t)(NewRequester(Config{Self: base.NodeID(i + 1), Incarnation: 1, Seed: uint64(i)}, next[i]))
+		nodes[i].SetPeers(next[i], []base.NodeID{1, 2, 3})
+	}
+	awake, probes := map[base.Instant]bool{}, 0
+	for now := slices.Min(next[:]); now < 10_000*ms; now = slices.Min(next[:]) {
+		i := slices.Index(next[:], now)
+		if awake[now] = true; nodes[i].DiskStale(now) {
+			t.Fatalf("the disk of node %d is stale at %d ms", i+1, now/ms)
+		}
+		asks, requestAt := nodes[i].Due(now)
+		probe, probeAt := nodes[i].Probe(now)
+		if next[i] = min(requestAt, probeAt); probe {
+			nodes[i].Synced(now)
+			probes++
+		}
+		for _, a := range asks {
+			if nodes[a.To-1].Join(now, a.Request) {
+				next[a.To-1] = now
+			}
+		}
+	}
+	if len(awake) > 30 || probes > 3*14 {
+		t.Errorf("got %d wake-ups and %d probes in ten seconds, want one in about 400 ms, and a probe in every second one", len(awake), probes)
+	}
+}
+
+func TestOnlyIdleNodesJoinEachOther(t *testing.T) {
+	r := must[*Requester](t)(NewRequester(Config{Self: 1, Incarnation: 1}, 0))
+	r.SetPeers(0, []base.NodeID{2})
+	idle := ask(t, r, 0)
+	if r.Join(100*ms, idle) || r.Join(300*ms, Request{1, 1, SupportDuration}) || busy(r, 300*ms).Join(300*ms, idle) {
+		t.Error("joined too early, or a busy peer, or while busy")
+	}
 }
