@@ -180,6 +180,9 @@ func (p *Pebble) options() *pebble.Options {
 
 		MemTableStopWritesThreshold: memtables,
 	}
+	// The default scheduler also polls ten times a second, in case the number of concurrent compactions may grow. Here it is constant, and the
+	// polling would be a third of an idle node's wake-ups.
+	opts.Experimental.CompactionScheduler = pebble.NewConcurrencyLimitSchedulerWithNoPeriodicGrantingForTest()
 	for i := range opts.Levels {
 		opts.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
 		opts.Levels[i].BlockSize = blockBytes
