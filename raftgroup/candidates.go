@@ -3,12 +3,15 @@ package raftgroup
 import (
 	"time"
 
+	"go.etcd.io/raft/v3"
+
 	"github.com/cairndb/cairn/internal/base"
 )
 
 // If many ranges lose their leader at once (at cluster start, or when a node with many leaders fails), and all campaign
 // at once on every node, messages are so late that candidates retry before an election ends, and no range gets a
-// leader. So only candidatesPerLoop replicas of a loop campaign at a time. The others queue.
+// leader. So only candidatesPerLoop replicas of a loop campaign at a time. The others queue, and
+// while they do, the time that a candidate waits for its votes follows the time that answers take.
 
 // campaignOrQueue campaigns, or queues the replica if too many others campaign. The ranges that all others depend on
 // never queue.
@@ -24,14 +27,25 @@ func (l *Loop) campaignOrQueue(g *group) {
 	}
 	if l.campaign(g) {
 		l.candidates++
-		g.campaigning = true
+		g.campaigning, g.campaignedAt = true, l.now
 	}
 	g.failedElections++
-	retry := l.cfg.campaignRetry(g.failedElections)
+	patience := l.cfg.campaignRetry(1)
+	if len(l.campaignQueue) > 0 {
+		patience = max(patience, min(electionTrips*l.voteTrip, l.cfg.electionTimeout()))
+	}
+	retry := max(l.cfg.campaignRetry(g.failedElections), patience)
 	g.campaignRetryAt = l.now.Add(retry + time.Duration(l.rand.Int63n(int64(retry))))
 	// A candidate without an answer frees its slot before it may retry.
-	g.electionAt = min(g.campaignRetryAt, l.now.Add(l.cfg.campaignRetry(1)))
+	g.electionAt = min(g.campaignRetryAt, l.now.Add(patience))
 	l.updateDeadline(g)
+}
+
+// recordVoteTrip notes how long the answer to a replica's last pre-vote took.
+func (l *Loop) recordVoteTrip(g *group) {
+	if g.role == raft.StatePreCandidate && g.campaignedAt != 0 {
+		l.voteTrip += (l.now.Sub(g.campaignedAt) - l.voteTrip) / 8
+	}
 }
 
 // endCandidacy frees the candidate's slot, and reports whether the replica had one.

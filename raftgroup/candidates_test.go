@@ -4,6 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"go.etcd.io/raft/v3/raftpb"
+
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -44,5 +46,38 @@ func TestConcurrentCandidatesAreLimited(t *testing.T) {
 			}
 			t.Fatalf("only %d of %d ranges are led", led, many)
 		}
+	}
+}
+
+// TestQueuedCandidatesWaitForLateVotes: when messages take longer than a candidate normally waits, the queued ones
+// wait longer instead of campaigning again.
+func TestQueuedCandidatesWaitForLateVotes(t *testing.T) {
+	const many = 6 * candidatesPerLoop
+	w := newLeaseWorld(t, nil)
+	for id := base.RangeID(1000); id < 1000+many; id++ {
+		for _, n := range w.sorted() {
+			w.placeOn(n, descriptor(id, 1, 2, 3))
+			if n.id != 3 {
+				n.ev.Admin = append(n.ev.Admin, Admin{Range: id, Start: true})
+			}
+		}
+	}
+	w.nodes[3].stopped = true
+	preVotes := 0
+	for began := w.now; w.nodes[1].loop.leaders+w.nodes[2].loop.leaders < many; w.settle() {
+		if w.now = w.now.Add(70 * time.Millisecond); w.now.Sub(began) > time.Minute {
+			t.Fatal("some ranges have no leader after a minute")
+		}
+		for _, m := range w.wire {
+			if m.ToNode != 3 && m.Raft.GetType() == raftpb.MsgPreVote {
+				preVotes++
+			}
+		}
+		for _, n := range w.sorted() {
+			n.ev.Durable = append(n.ev.Durable, Durable{}) // so that it steps
+		}
+	}
+	if preVotes >= 2*many {
+		t.Errorf("got %d campaigns in %d ranges, want fewer than two in each", preVotes, many)
 	}
 }

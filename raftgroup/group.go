@@ -54,6 +54,7 @@ type group struct {
 	deadline         base.Instant // minimum of the times below
 	nextTick         base.Instant // on a leader
 	electionAt       base.Instant // on other replicas
+	campaignedAt     base.Instant // start of the last campaign after an election timeout
 	campaignRetryAt  base.Instant // earliest time of the next campaign after a failed one
 	readsExpireAt    base.Instant // when the oldest read times out
 	barrierExpiresAt base.Instant // when the first write barrier expires

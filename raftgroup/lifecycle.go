@@ -96,6 +96,8 @@ func (l *Loop) receive(m *Message) {
 		if l.withholdsVote(g, m) {
 			return
 		}
+	case raftpb.MsgPreVoteResp:
+		l.recordVoteTrip(g)
 	case raftpb.MsgTimeoutNow:
 		if m.Raft.GetTerm() == g.term && m.FromReplica == g.fortification.replica {
 			l.defortify(g, false) // the leader relinquished its lease before it sent this

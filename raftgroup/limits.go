@@ -32,6 +32,9 @@ const (
 	// candidatesPerLoop limits the concurrent elections of one loop's replicas: enough to fill a disk batch and a network frame, few enough that the
 	// votes arrive before the candidates retry.
 	candidatesPerLoop = 256
+	// electionTrips is the number of round trips for which a candidate waits while others queue: one each for the pre-vote and the vote, and as much
+	// again for their syncs and a growing load.
+	electionTrips = 4
 	// BarrierDuration is the maximum lifetime of a barrier, in case its reader fails: many times the time needed to ask all ranges of a span, and short
 	// enough to go unnoticed by clients.
 	BarrierDuration = 500 * time.Millisecond

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
@@ -35,6 +36,7 @@ type Loop struct {
 	releases      map[releaseKey]*pendingRelease // releases of follower promises, resent until acknowledged
 	nextReleaseAt base.Instant                   // when the next release is due
 	candidates    int                            // number of groups that campaign
+	voteTrip      time.Duration                  // smoothed time until a candidate's pre-vote is answered
 	campaignQueue []*group                       // groups that wait to campaign
 	leaderless    []leaderlessReplica            // hibernated followers that lost their leader
 	leaseRechecks []base.RangeID                 // hibernated leaders whose lease must be rechecked

@@ -2,6 +2,7 @@ package store
 
 import (
 	"fmt"
+	"maps"
 	"syscall"
 	"testing"
 	"time"
@@ -25,6 +26,8 @@ type handCluster struct {
 	wire     []handFrame
 	leaders  map[base.RangeID]int
 	messages int
+	stalled  bool        // the loops do not run
+	down     base.NodeID // this node neither runs nor receives frames
 }
 
 type handFrame struct {
@@ -96,10 +99,13 @@ func handDescriptor(id int) *metapb.RangeDescriptor {
 func (c *handCluster) turn() {
 	c.now = c.now.Add(time.Millisecond)
 	for i, h := range c.hands {
+		if base.NodeID(i+1) == c.down {
+			continue
+		}
 		if h.SupportDue() || c.support[i] <= c.now {
 			c.support[i] = h.Support()
 		}
-		if h.Due(c.now) {
+		if !c.stalled && h.Due(c.now) {
 			_, err := h.Pass(func(eff *raftgroup.Effects) { c.messages += len(eff.Messages) })
 			must(c.b, err)
 		}
@@ -111,6 +117,9 @@ func (c *handCluster) turn() {
 	wire := c.wire
 	c.wire = nil
 	for _, f := range wire {
+		if f.to == c.down {
+			continue
+		}
 		if f.class == transport.Support {
 			must(c.b, c.stores[f.to-1].HandleSupport(f.from, f.frame))
 		} else {
@@ -155,6 +164,36 @@ func BenchmarkPutsOverRanges(b *testing.B) {
 			b.ReportMetric(float64(c.messages-messages)/float64(b.N), "messages/op")
 		})
 	}
+}
+
+// BenchmarkMassFailover measures the elections after the failure of a busy node, with 10,000 ranges. Each message keeps the loops busy for a fixed time, so
+// the results are exact, and show what late messages do. Run it with -benchtime 1x.
+func BenchmarkMassFailover(b *testing.B) {
+	const ranges, messageCost = 10_000, 25 * time.Microsecond
+	c := newHandCluster(b, ranges)
+	victim := c.leaders[1000]
+	c.stores[victim].SetInUse(true)
+	for limit := c.now.Add(time.Second); c.now < limit; c.turn() {
+	}
+	maps.DeleteFunc(c.leaders, func(_ base.RangeID, node int) bool { return node == victim })
+	lost, began, messages, first := ranges-len(c.leaders), c.now, c.messages, c.now
+	for c.down = base.NodeID(victim + 1); len(c.leaders) < ranges; {
+		if c.now.Sub(began) > 20*time.Second {
+			b.Fatalf("got leaders for %d ranges after 20 s", len(c.leaders))
+		}
+		sent := c.messages
+		c.turn()
+		c.stalled = true
+		for limit := c.now.Add(messageCost * time.Duration(c.messages-sent)); c.now < limit; c.turn() {
+		}
+		c.stalled = false
+		if _, led := c.leaders[1000]; !led {
+			first = c.now
+		}
+	}
+	b.ReportMetric(first.Sub(began).Seconds(), "s/first")
+	b.ReportMetric(c.now.Sub(began).Seconds(), "s/all")
+	b.ReportMetric(float64(c.messages-messages)/float64(lost), "messages/election")
 }
 
 func cpu(b *testing.B) time.Duration {
