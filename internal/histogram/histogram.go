@@ -106,10 +106,17 @@ func (w *Window) Look() {
 
 // P99 returns the 99th percentile of the window, and the number of durations in it; 0 if it is empty. The single slowest duration does not count if
 // there are others, because one hiccup does not show the present state.
-func (w *Window) P99() (at time.Duration, of uint64) {
+func (w *Window) P99() (at time.Duration, of uint64) { return p99(w.ring[:]...) }
+
+// LatestP99 is like P99 for the durations that the last look added.
+func (w *Window) LatestP99() (at time.Duration, of uint64) {
+	return p99(w.ring[(w.next+slots-1)%slots])
+}
+
+func p99(looks ...[buckets]uint64) (at time.Duration, of uint64) {
 	var sums [buckets]uint64
-	for s := range w.ring {
-		for i, n := range w.ring[s] {
+	for s := range looks {
+		for i, n := range looks[s] {
 			sums[i] += n
 			of += n
 		}

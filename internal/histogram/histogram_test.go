@@ -80,3 +80,17 @@ func TestTotals(t *testing.T) {
 		t.Errorf("%d in %s, want 8 in %s", got.Count, got.Sum, want)
 	}
 }
+
+func TestLatestP99(t *testing.T) {
+	var h Histogram
+	w := NewWindow(&h)
+	for range 2 * slots {
+		for _, d := range []time.Duration{time.Second, time.Millisecond} {
+			h.Record(d)
+			w.Look()
+			if at, of := w.LatestP99(); of != 1 || at < d || at > 2*d {
+				t.Fatalf("got %s of %d, want about %s of 1", at, of, d)
+			}
+		}
+	}
+}

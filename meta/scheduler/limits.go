@@ -46,6 +46,14 @@ const (
 	overloadedPutPermille = 2000
 	overloadedPutLeast    = 20 * time.Millisecond
 	overloadedSync        = 250 * time.Millisecond
+	// ThrottleInterval is the interval at which a node adapts the rate of its snapshots to the latency of its writes. Fewer than throttleWrites have no
+	// 99th percentile. The normal latency is the median of throttleReadings, so that it follows the load within seconds. The rate rises to its limit
+	// in throttleSteps, and never falls below throttleLeast bytes per second, at which a range still moves well within DecidePatience.
+	ThrottleInterval = time.Second
+	throttleWrites   = 100
+	throttleReadings = 5
+	throttleSteps    = 8
+	throttleLeast    = 8 << 20
 	// overloadPatience is how long a decommission waits for overloaded nodes: longer than the effect of earlier moves on their latency.
 	overloadPatience = time.Minute
 	// ReserveSmallShare replicas below ReserveSmallBytes use one slot together, because each is sent within milliseconds.

@@ -89,6 +89,7 @@ func New(cfg Config, s *store.Store, rt *router.Router, m Members, sh Shards) *P
 func (p *Placement) Start() {
 	p.wg.Go(p.run)
 	p.wg.Go(p.watchSys)
+	p.wg.Go(p.throttle)
 }
 
 // Stop stops all schedulers. Changes that they requested from other nodes continue there.

@@ -1,0 +1,33 @@
+package placement
+
+import (
+	"time"
+
+	"github.com/cairndb/cairn/internal/histogram"
+	"github.com/cairndb/cairn/meta/scheduler"
+)
+
+// throttle adapts the rate of this node's snapshots to the latency of its writes. The rules are in meta/scheduler.
+func (p *Placement) throttle() {
+	tick := time.NewTicker(scheduler.ThrottleInterval)
+	defer tick.Stop()
+	var t scheduler.Throttle
+	writes := histogram.NewWindow(p.store.Writes())
+	before := p.store.SnapshotStats()
+	for {
+		select {
+		case <-tick.C:
+		case <-p.ctx.Done():
+			return
+		}
+		writes.Look()
+		p99, n := writes.LatestP99()
+		now := p.store.SnapshotStats()
+		moving := now != before || now.Sending+now.Receiving > 0
+		before = now
+		p.mu.Lock()
+		policy := clusterPolicy(p.stored.policies)
+		p.mu.Unlock()
+		p.store.LimitSnapshots(t.Observe(n, p99, moving, policy))
+	}
+}
