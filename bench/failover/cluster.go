@@ -88,6 +88,20 @@ func (c *cluster) ready(ctx context.Context) error {
 	}
 }
 
+// restart kills and starts one node after the other, and waits until the cluster is ready.
+func (c *cluster) restart(ctx context.Context) error {
+	for i := range c.nodes {
+		if err := c.signal(i, syscall.SIGKILL); err != nil {
+			return err
+		}
+		c.wait(i)
+		if err := c.start(i); err != nil {
+			return err
+		}
+	}
+	return c.ready(ctx)
+}
+
 func (c *cluster) signal(i int, s syscall.Signal) error { return c.nodes[i].Process.Signal(s) }
 
 // wait waits for the end of a process that was stopped.

@@ -46,6 +46,7 @@ type Suite struct {
 	Faults  []Fault
 	Trials  int
 	Window  time.Duration // duration of a trial
+	Restart bool          // restart all nodes before each trial
 	Dir     string
 	Logf    func(format string, args ...any)
 }
@@ -115,6 +116,11 @@ func (s *Suite) round(ctx context.Context, h *host, sys System, times int) (tria
 const pauseBefore = 2 * time.Second
 
 func (s *Suite) trial(ctx context.Context, c *cluster, w *load, m Fault) (Trial, error) {
+	if s.Restart {
+		if err := c.restart(ctx); err != nil {
+			return Trial{}, err
+		}
+	}
 	if err := wait(ctx, pauseBefore); err != nil {
 		return Trial{}, err
 	}

@@ -1,5 +1,5 @@
 // Command idle measures the cost of idle ranges: CPU, frames and memory of three nodes; the time until a restarted node serves; and the time until all
-// ranges have a leader after the node with the most leaders was killed.
+// ranges have a leader after the node that leads the default keyspace was killed.
 package main
 
 import (
@@ -31,6 +31,7 @@ type Suite struct {
 	Binary   string
 	Counts   []int
 	Duration time.Duration // duration of the measurement of CPU and frames
+	Busy     bool          // a client writes before the node is killed
 	Dir      string
 	Logf     func(format string, args ...any)
 }
@@ -45,6 +46,7 @@ type Row struct {
 	PerRange       float64       `json:"bytes_per_replica"`
 	Restart        time.Duration `json:"restart_ns"`  // until the restarted node serves
 	Failover       time.Duration `json:"failover_ns"` // until all ranges have a leader after a node was killed
+	Builtin        time.Duration `json:"builtin_ns"`  // the same for the ranges of the metadata and the default keyspace
 	Led            int           `json:"led"`         // number of ranges led by the killed node
 }
 
@@ -103,6 +105,10 @@ func (s *Suite) startIdle(ctx context.Context, port, count int) (c *cluster, too
 	if err := c.waitFor(ctx, time.Minute, func(sum summary) bool { return sum.led == 4 && sum.quiescent == 4 }); err != nil {
 		return c, 0, err
 	}
+	// Otherwise leaders move for minutes after the creation and the restart.
+	if out, err := exec.CommandContext(ctx, s.Binary, "policy", "set", "balance=off", "--host", c.addr[0]).CombinedOutput(); err != nil {
+		return c, 0, fmt.Errorf("cairn policy set: %w: %s", err, out)
+	}
 	start := time.Now()
 	if err := c.create(ctx, count); err != nil {
 		return c, 0, err
@@ -135,7 +141,7 @@ func (s *Suite) measure(ctx context.Context, count int) (row Row, err error) {
 	if err := c.waitFor(ctx, 5*time.Minute, allQuiescent(count)); err != nil {
 		return row, err
 	}
-	row.Failover, row.Led, err = c.failover(ctx, count+4)
+	err = c.failover(ctx, &row)
 	return row, err
 }
 
@@ -316,26 +322,6 @@ func (c *cluster) kill(i int) error {
 	return nil
 }
 
-// failover kills the node with the most leaders, and waits until the others lead all ranges.
-func (c *cluster) failover(ctx context.Context, all int) (time.Duration, int, error) {
-	most, led := 0, -1
-	for i := range c.nodes {
-		s, err := c.status(ctx, i)
-		if err != nil {
-			return 0, 0, err
-		}
-		if s.led > led {
-			most, led = i, s.led
-		}
-	}
-	start := time.Now()
-	if err := c.kill(most); err != nil {
-		return 0, 0, err
-	}
-	err := c.waitFor(ctx, 2*time.Minute, func(sum summary) bool { return sum.led == all })
-	return time.Since(start), led, err
-}
-
 func wait(ctx context.Context, d time.Duration) error {
 	t := time.NewTimer(d)
 	defer t.Stop()
@@ -350,10 +336,10 @@ func wait(ctx context.Context, d time.Duration) error {
 // Print writes the rows as a table.
 func Print(out io.Writer, rows []Row) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', tabwriter.AlignRight)
-	fmt.Fprintln(w, "RANGES\tQUIESCENT AFTER\tCPU, 3 NODES\tFRAMES/S\tMB, 3 NODES\tBYTES/REPLICA\tRESTART\tLEADERS KILLED\tLED AGAIN\t")
+	fmt.Fprintln(w, "RANGES\tQUIESCENT AFTER\tCPU, 3 NODES\tFRAMES/S\tMB, 3 NODES\tBYTES/REPLICA\tRESTART\tLEADERS KILLED\tBUILT-IN LED AGAIN\tALL\t")
 	for _, r := range rows {
-		fmt.Fprintf(w, "%d\t%s\t%.1f %%\t%.0f\t%.0f\t%.0f\t%s\t%d\t%s\t\n", r.Ranges, r.UntilQuiescent.Round(time.Millisecond), 100*r.CPU, r.Frames,
-			float64(r.Memory)/1e6, r.PerRange, r.Restart.Round(time.Millisecond), r.Led, r.Failover.Round(time.Millisecond))
+		fmt.Fprintf(w, "%d\t%s\t%.1f %%\t%.0f\t%.0f\t%.0f\t%s\t%d\t%s\t%s\t\n", r.Ranges, r.UntilQuiescent.Round(time.Millisecond), 100*r.CPU, r.Frames,
+			float64(r.Memory)/1e6, r.PerRange, r.Restart.Round(time.Millisecond), r.Led, r.Builtin.Round(time.Millisecond), r.Failover.Round(time.Millisecond))
 	}
 	return w.Flush()
 }

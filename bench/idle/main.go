@@ -22,6 +22,7 @@ func main() {
 	compareLoad := flag.Int("load-with", 0, "instead compare a load on a cluster with this many idle ranges with one without")
 	pairs := flag.Int("pairs", 9, "number of pairs of blocks for -load-with")
 	flag.DurationVar(&s.Duration, "duration", 20*time.Second, "duration of the measurement of CPU and frames")
+	flag.BoolVar(&s.Busy, "busy", false, "write to one range before its leader's node is killed, so that the failure is detected sooner")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
 	defer stop()
