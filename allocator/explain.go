@@ -71,6 +71,7 @@ func (p *pass) explain(v *view, x *Explanation) {
 		if !g.isAsked(p.s, v, waiting) {
 			continue
 		}
+		p.delay = reasonNone
 		found, w := g.plan(p, v)
 		if found != nil {
 			x.Candidates = found.scores
@@ -79,6 +80,9 @@ func (p *pass) explain(v *view, x *Explanation) {
 			return
 		}
 		waiting = waiting || w.isTurn()
+		if w.lasts() && p.delay != reasonNone { // a goal that tries several voters returns the reason of the first
+			w = p.delay
+		}
 		x.Stuck = x.Stuck || w.lasts() && g.goal != GoalDiversity && g.goal < GoalLeader
 		x.Withheld = append(x.Withheld, Withheld{Range: v.e.id, Goal: g.goal, Reason: p.reasonText(g.goal, w), Count: 1})
 		x.Advice = append(x.Advice, p.advice(v, w)...)

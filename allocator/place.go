@@ -180,6 +180,7 @@ func (p *pass) find(q *search) (place, reason) {
 			return best, reasonNone
 		}
 		if waiting != reasonNone {
+			p.delay = waiting
 			return best, waiting
 		}
 		i = j

@@ -160,3 +160,19 @@ func TestSieveAgreesWithThePlanner(t *testing.T) {
 		}
 	})
 }
+
+// A range that violates a constraint, and only waits for the one suitable node, is not stuck.
+func TestWaitingForABusyNodeIsNotStuck(t *testing.T) {
+	s := allocator.NewSnapshot()
+	s.SetPolicy(allocator.Policy{MovesPerNode: 1, Default: allocator.Placement{Constraints: []allocator.Constraint{{Kind: allocator.Forbidden, Value: "old"}}}})
+	for id, attribute := range []string{"new", "new", "old", "old", "new", "old"} {
+		s.SetNode(allocator.Node{ID: base.NodeID(id + 1), State: allocator.Active, Attributes: []string{attribute}})
+	}
+	s.Put(allocator.Range{ID: 1, Keyspace: 100, Replicas: []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 3}}})
+	s.Put(allocator.Range{ID: 2, Keyspace: 100, Replicas: []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 4}}})
+	s.Begin(allocator.Explain(s, 1, 0).Decision)
+	x := allocator.Explain(s, 2, 0)
+	if last := x.Sieve.Rules[len(x.Sieve.Rules)-1]; x.Stuck || x.Sieve.From != 4 || last.Name != "turn" || !strings.Contains(x.Withheld[0].Reason, "at once") {
+		t.Errorf("got %+v, want a replica on n4 that waits for its turn", x)
+	}
+}

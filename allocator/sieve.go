@@ -128,17 +128,17 @@ func (f *sifter) byClass() {
 }
 
 // excludingConstraint returns the index of the constraint because of which the node is rejected, or -1: the first that it would violate more than the
-// present voters do, or else the first that it would leave violated.
+// present voters do, or else the first violated one that it does not meet itself.
 func (f *sifter) excludingConstraint(n slot) int {
 	v, first := f.q.v, -1
 	if w := f.checkCost(f.q, f.cost(n)); w != reasonConstraints && (w != reasonNoBetter || f.q.goal != GoalConstraint) {
 		return first
 	}
-	for b := range v.r.Constraints {
+	for b, k := range v.r.Constraints {
 		switch then := f.s.violationsOf(v, f.q.keep.with(n), b); {
 		case then > f.s.violationsOf(v, v.voters, b):
 			return b
-		case then > 0 && first < 0:
+		case then > 0 && first < 0 && f.s.classes[f.s.nodes[n].class].matches(k) == (k.Kind == Forbidden):
 			first = b
 		}
 	}

@@ -24,7 +24,7 @@ const (
 	// keptPassPause, times the number of ranges, is the minimum interval between two copies of the planner's input. So every pass is kept up to 1,000
 	// ranges, and the cost per second does not grow beyond that. Above keptPassRanges, one copy would exceed the flight recorder's limit for a record.
 	keptPassPause  = 250 * time.Microsecond
-	keptPassRanges = 200_000
+	keptPassRanges = 150_000
 	// ReportInterval is the interval at which the scheduler requests reports about the ranges that a node leads. Reports contain only changes.
 	// reportSoon is the first interval for a node that is about to take over a leadership. It grows until the transfer, which takes a few round
 	// trips, is complete.
