@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"sync"
 
+	"google.golang.org/grpc/status"
+
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/events"
@@ -48,7 +50,7 @@ func (o *eventObserver) PeerUp(node base.NodeID) { o.onPeer(node, false, "is rea
 
 // PeerDown implements transport.PeerObserver.
 func (o *eventObserver) PeerDown(node base.NodeID, reason error) {
-	o.onPeer(node, true, fmt.Sprint("is unreachable: ", reason))
+	o.onPeer(node, true, "is unreachable: "+status.Convert(reason).Message())
 }
 
 func (o *eventObserver) onPeer(node base.NodeID, down bool, what string) {

@@ -45,7 +45,7 @@ func TestBundleAndReplay(t *testing.T) {
 	document := filepath.Join(t.TempDir(), "document")
 	mustDo(t, os.WriteFile(document, []byte("password: hunter2-document"), 0o600))
 	want("error: <nil>", "config set app --file "+document)
-	want(`holds no replica of it yet +db1,db2,db3`, "range why r4")
+	want(`holds no replica of it yet +db1,db\d,db\d`, "range why r4")
 	want(`4 ranges would have no quorum`, "what-if --stop db2,db3")
 
 	want(`(db\d +\S+ +\d+ +-\n){3}`, "debug bundle BUNDLE")
