@@ -6,9 +6,10 @@ const (
 	// longest log of a range (40 MiB), so the entries of a busy range are truncated before their segment is released.
 	segmentBytes = 8 << 20
 	keepSegments = 6
-	// growBytes is the step in which a new file is extended with zeros. A sync within the file's size needs no update of its metadata, and takes
-	// about half as long. Larger steps would waste space in small stores.
+	// growBytes is the step in which a new file is extended with zeros. A sync within the file's size needs no update of its metadata, and writes
+	// about half as much. Larger steps would waste space in small stores.
 	growBytes = 256 << 10
+	pageBytes = 4 << 10
 	// spareBufferBytes limits the write buffer that is kept for reuse: several times what a node at full load appends during one sync.
 	spareBufferBytes = 1 << 20
 )

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"errors"
 	"io"
-	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -206,8 +205,14 @@ func (l *Log) write(frame []byte) error {
 	sealFrame(frame, a.salt)
 	at := a.end
 	if a.end += len(frame); a.end > a.size {
-		a.size = a.end + min(growBytes, l.cfg.SegmentBytes/4)
-		frame = append(slices.Clip(frame), make([]byte, a.size-a.end)...)
+		// One page at a time. For a larger write the kernel would use a larger unit of its cache, and count all of that as dirty after each frame.
+		page := make([]byte, min(pageBytes, l.cfg.SegmentBytes))
+		for a.size < a.end+min(growBytes, l.cfg.SegmentBytes/4) {
+			if _, err := a.file.WriteAt(page, int64(a.size)); err != nil {
+				return err
+			}
+			a.size += len(page)
+		}
 	}
 	if _, err := a.file.WriteAt(frame, int64(at)); err != nil {
 		return err
@@ -242,7 +247,7 @@ func (l *Log) begin(n uint64) error {
 	if err := l.dir.Sync(); err != nil {
 		return err
 	}
-	l.active = activeSegment{header: h, file: f, end: headerLen, size: int(size)}
+	l.active = activeSegment{header: h, file: f, end: headerLen, size: max(headerLen, int(size))}
 	wait, err := l.commitBounds()
 	if err != nil {
 		return err
