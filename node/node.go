@@ -22,6 +22,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/console"
 	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/lease"
@@ -88,6 +89,7 @@ type member struct {
 	delivery    *delivery.Delivery
 	ops         *ops.Manager
 	maintenance *maintenance.Maintenance
+	console     *console.Console
 }
 
 // New returns a node with a validated configuration. It opens nothing.
@@ -260,6 +262,7 @@ func (n *Node) newMember() (*member, error) {
 		Node: self, Cluster: ops.NewCluster(m.router, nodeStatus{m.members, m, self}), Store: opsStore{m.store, m.shards}, Status: n.server.Status,
 		Targets: m.delivery.Targets, Events: m.events, UnixMicros: micros, Logger: log,
 	})
+	m.console = n.newConsole(m)
 	m.maintenance, err = maintenance.New(maintenance.Config{
 		Identity: id, Engine: n.disk.Engine, Quota: n.cfg.QuotaBytes, Retention: n.cfg.Retention, OwnHistory: n.cfg.OwnHistory, Version: n.cfg.Version,
 		UnixMicros: micros, Logger: log,
@@ -308,8 +311,10 @@ func (n *Node) startMember(m *member) error {
 	n.server.Provide(server.Parts{
 		Router: m.router, Leases: m.leases, Watches: m.watches, Keyspaces: m.ranges.Keyspaces(), Members: tokenMembers{m.members, m.authority}, Maintenance: m.maintenance,
 		Operations: m.ops, Store: nodeStore{m.store, m, n.disk}, Shards: m.shards, Events: m.events, Users: m.users, Delivery: m.delivery,
+		Console: m.console,
 	})
 	m.ops.Start() // it asks the server for the status of the cluster
+	m.console.Start()
 	return nil
 }
 
@@ -370,7 +375,7 @@ func (n *Node) Stop(ctx context.Context) error {
 		defer close(ended)
 		n.running.Wait()
 		if m := n.member.Load(); m != nil { // the parts may have been started just now
-			for _, part := range []interface{ Stop() }{m.placement, m.ranges, m.maintenance, m.users, m.authority, m.members, m.ops, m.delivery, m.watches, m.leases, m.shards, m.store, m.router, m.events} {
+			for _, part := range []interface{ Stop() }{m.console, m.placement, m.ranges, m.maintenance, m.users, m.authority, m.members, m.ops, m.delivery, m.watches, m.leases, m.shards, m.store, m.router, m.events} {
 				part.Stop()
 			}
 			m.transport.Close()

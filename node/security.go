@@ -127,13 +127,18 @@ func listenAdmin(storeDir string) (l net.Listener, err error) {
 
 // DialAdmin returns a connection to the admin socket of the node that runs on a store directory. It connects with the first call.
 func DialAdmin(storeDir string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
-	return membership.DialWith("passthrough:///localhost", append(opts, grpc.WithContextDialer(func(ctx context.Context, _ string) (c net.Conn, err error) {
-		err = withSocketPath(storeDir, func(short string) error {
-			c, err = (&net.Dialer{}).DialContext(ctx, "unix", short)
-			return err
-		})
-		return c, err
+	return membership.DialWith("passthrough:///localhost", append(opts, grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+		return DialAdminSocket(ctx, storeDir)
 	}))...)
+}
+
+// DialAdminSocket connects to the admin socket of a store. It serves gRPC and HTTP.
+func DialAdminSocket(ctx context.Context, storeDir string) (c net.Conn, err error) {
+	err = withSocketPath(storeDir, func(short string) error {
+		c, err = (&net.Dialer{}).DialContext(ctx, "unix", short)
+		return err
+	})
+	return c, err
 }
 
 // withSocketPath calls use with a path of the admin socket. If that is too long for a socket's address, the path leads through a file descriptor, which

@@ -208,7 +208,8 @@ func printUsage(w io.Writer, addresses []string, keyspace string, bound []string
 	}
 	fmt.Fprintf(&b, `Press Ctrl-C to stop it and delete its stores.
 
-Show its state:
+Show its state, in a browser or here:
+  http://%[5]s/
   %[1]s status --ranges%[2]s
 
 Use it like etcd:
@@ -216,7 +217,7 @@ Use it like etcd:
   %[3]s put greeting hello
   %[3]s get greeting
   %[3]s member list -w table
-`, cairn, host, etcdctl, strings.Join(addresses, ","))
+`, cairn, host, etcdctl, strings.Join(addresses, ","), addresses[0])
 	if len(bound) > 0 {
 		fmt.Fprintf(&b, `
 Create and use a keyspace that is split into ranges as it grows:

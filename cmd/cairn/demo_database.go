@@ -181,6 +181,9 @@ func (d *demoDatabase) printUsage(w io.Writer) error {
   %[3]s
 Press Ctrl-C to stop it and delete its data.
 
+Watch it in a browser:
+  http://%[12]s/
+
 In a second terminal, list the leaders and start a write load:
   %[4]s shard ls %[5]s%[6]s
   %[7]s load%[8]s
@@ -192,6 +195,6 @@ Cairn also serves etcd's API:
   export ETCDCTL_ENDPOINTS=%[10]s
   %[11]s put greeting hello
   %[11]s member list -w table
-`, len(d.addresses), demoShards, strings.Join(d.addresses, "\n  "), cairn, demoGroup, host, d.program, at, demoRestart, strings.Join(d.addresses, ","), etcdctl)
+`, len(d.addresses), demoShards, strings.Join(d.addresses, "\n  "), cairn, demoGroup, host, d.program, at, demoRestart, strings.Join(d.addresses, ","), etcdctl, d.addresses[0])
 	return err
 }

@@ -111,7 +111,7 @@ failed, and stores the cluster's metadata in a replicated store. Clients of etcd
 		return &usageError{[]error{fmt.Errorf("%w: see %s --help", err, c.CommandPath())}}
 	})
 	root.SetVersionTemplate("cairn {{.Version}}\n")
-	root.AddCommand(newStart(e), newInit(e), newStatus(e), newKeyspace(e), newShardGroup(e), newShard(e), newNode(e), newRange(e), newOp(e), newEvents(e),
+	root.AddCommand(newStart(e), newInit(e), newStatus(e), newConsole(e), newKeyspace(e), newShardGroup(e), newShard(e), newNode(e), newRange(e), newOp(e), newEvents(e),
 		newConfig(e), newRestart(e), newUpgrade(e), newPolicy(e), newSnapshot(e), newRecover(e), newSim(e), newDebug(e), newDemo(e), newVersion(e))
 	root.AddCommand(newUser(e), newToken(e), newCA(e), newCert(e))
 	disableFileCompletion(root)

@@ -46,6 +46,7 @@ var layers = []struct {
 	{layer: 6, packages: []string{"node/ops"}},
 	{layer: 6, packages: []string{"node/delivery"}},
 	{layer: 6, packages: []string{"node/maintenance"}},
+	{layer: 6, packages: []string{"node/console"}},
 	{layer: 7, packages: []string{"node/server"}},
 	{layer: 8, packages: []string{"node"}},
 	{layer: 9, packages: []string{"linearizability/sim", "linearizability/jepsen"}},

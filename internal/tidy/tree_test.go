@@ -48,7 +48,7 @@ func load(files fs.FS) (*tree, error) {
 			return err
 		}
 		if d.IsDir() {
-			if p == ".git" || p == "bin" || p == "bench/out" || d.Name() == "testdata" {
+			if p == ".git" || p == "bin" || p == "bench/out" || d.Name() == "testdata" || d.Name() == "node_modules" {
 				return fs.SkipDir
 			}
 			if _, err := fs.Stat(files, path.Join(p, "go.mod")); err == nil && p != "." && !t.inside(nested, p) {

@@ -118,3 +118,6 @@ func Check(p *metapb.PolicyRecord) error {
 	}
 	return nil
 }
+
+// Constraints converts stored constraints to those of the planner.
+func Constraints(cs []*metapb.Constraint) []allocator.Constraint { return constraintsFromProto(cs) }

@@ -206,6 +206,9 @@ func (p *Pass) refuse(err error) error {
 	return err
 }
 
+// Has reports whether the caller has one of the permissions now.
+func (p *Pass) Has(set Permissions) bool { return p.now.Load().permissions&set != 0 }
+
 // Last marks a call that has no time limit, such as a stream. Changes of the rules no longer wait for it. Instead they cancel the returned context with
 // ErrReduced if the caller has lost any permission. The expiry of a token does not end the call.
 func (p *Pass) Last(ctx context.Context) context.Context {

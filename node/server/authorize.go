@@ -249,6 +249,7 @@ func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.H
 			var pass *auth.Pass
 			if pass, err = s.cfg.Guard.Admit(r.Context(), c); err == nil {
 				defer pass.End(nil)
+				r = r.WithContext(context.WithValue(r.Context(), passKey{}, pass))
 			}
 		}
 		if err != nil {

@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/console"
 	"github.com/cairndb/cairn/raftgroup"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -42,6 +43,8 @@ type HTTPConfig struct {
 	Keyspace func(port int) string
 	// Metrics serves /metrics.
 	Metrics http.Handler
+	// Console serves the stream of the console; nil: there is no console.
+	Console http.Handler
 	// Authorize returns a handler that refuses callers without the permission.
 	Authorize func(route string, needs auth.Permissions, next http.Handler) http.Handler
 	Logger    *slog.Logger
@@ -101,6 +104,11 @@ func NewHTTPHandler(cfg HTTPConfig) (*HTTPHandler, error) {
 	handle("/version", auth.Public, get(cfg.version))
 	handle("/metrics", auth.Viewer, cfg.Metrics)
 	handle("GET /config/{name}", auth.Viewer, http.HandlerFunc(cfg.config))
+	if cfg.Console != nil {
+		handle("GET /{$}", auth.Public, http.HandlerFunc(console.ServeFile))
+		handle("GET /console/{name}", auth.Public, http.HandlerFunc(console.ServeFile))
+		handle("GET /console/stream", auth.Viewer, cfg.Console)
+	}
 	k := &checker{cfg: &cfg}
 	probe := func(route string, f http.HandlerFunc) { handle(route, auth.Public, asAdmin(get(f))) }
 	probe("/health", h.health(k))

@@ -18,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/console"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/ops"
@@ -40,6 +41,7 @@ type Parts struct {
 	Shards      Shards
 	Events      *events.Log
 	Delivery    Delivery
+	Console     *console.Console
 }
 
 // Router brings requests to the ranges that serve them. router.Router implements it.

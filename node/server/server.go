@@ -183,6 +183,7 @@ func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTP
 				return nil
 			},
 			Keyspace: func(port int) string { return s.cfg.Bound[port] },
+			Console:  http.HandlerFunc(s.streamConsole),
 		})
 		return h, err
 	})

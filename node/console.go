@@ -1,0 +1,15 @@
+package node
+
+import (
+	"path/filepath"
+
+	"github.com/cairndb/cairn/node/console"
+)
+
+// newConsole connects the console to the parts that it reads. It must start after the server has them.
+func (n *Node) newConsole(m *member) *console.Console {
+	return console.New(console.Config{
+		Node: n.disk.Node(), Path: filepath.Join(n.cfg.StoreDir, "console"), Router: m.router, Store: m.store, Members: n.server.Members,
+		Targets: m.delivery.Targets, AskAll: n.server.AskAll, Explain: m.ops.Explain, UnixMicros: n.faults.unixMicros, Logger: n.cfg.Logger,
+	})
+}

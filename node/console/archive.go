@@ -1,0 +1,41 @@
+package console
+
+import (
+	"encoding/json"
+	"math"
+	"time"
+
+	"github.com/cairndb/cairn/node/recorder"
+)
+
+// archive keeps the frames in a file, so that the time line survives a restart. A reader starts at a whole frame, so one is written from time to time.
+type archive struct {
+	file  *recorder.Recorder
+	whole time.Time // of the last whole frame
+}
+
+// restore adds the frames of earlier runs to a history, followed by an empty view for the time when the node did not run.
+func (a *archive) restore(h *history, now time.Time) {
+	var last int64
+	for r := range a.file.Read(now.Add(-historySpan-wholeInterval).UnixMicro(), math.MaxInt64) {
+		var f frame
+		if json.Unmarshal(r.Data, &f) == nil && (last != 0 || f.Whole) && last <= f.Time && f.Time <= now.UnixMilli() {
+			h.add(encodedFrame{f.Time, r.Data})
+			last = f.Time
+		}
+	}
+	if last != 0 {
+		gap := frame{Time: min(last+idleInterval.Milliseconds(), now.UnixMilli()), Whole: true}
+		h.add(a.append(gap))
+	}
+}
+
+// wholeDue reports whether the frame at this time has to be whole.
+func (a *archive) wholeDue(now time.Time) bool { return due(&a.whole, now, wholeInterval) }
+
+// append encodes and stores a frame.
+func (a *archive) append(f frame) encodedFrame {
+	e := encodedFrame{f.Time, encode(f)}
+	a.file.Append(f.Time*1000, e.json)
+	return e
+}

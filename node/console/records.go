@@ -1,0 +1,107 @@
+package console
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/node/systable"
+)
+
+// records is what the cluster stores about itself. All reads are serializable: they use a local replica if there is one, and then need no quorum.
+type records struct {
+	keyspaces  []*metapb.KeyspaceRecord
+	policies   []*metapb.PolicyRecord
+	operations []*metapb.Operation
+	documents  []*metapb.Document
+	ranges     []*metapb.RangeDescriptor
+}
+
+// These errors refuse reads that are made only while a page is open.
+var (
+	errCostly  = errors.New("reading the records costs too much")
+	errTooMany = fmt.Errorf("%w: too many ranges", errCostly)
+)
+
+// recordReader reads records. If idle is set, it reads only from this node's replicas.
+type recordReader struct {
+	Router
+	idle bool
+}
+
+func (r recordReader) read(ctx context.Context) (*records, error) {
+	out := &records{}
+	if err := r.readSys(ctx, out); err != nil {
+		return nil, err
+	}
+	if root := r.Where(base.KeyspaceRoot, nil).Range; root != nil {
+		out.ranges = append(out.ranges, root)
+	}
+	// Each index range is read by itself. A read over several would fix a revision, which takes a quorum.
+	for i := 0; i < len(out.ranges); i++ {
+		if ks := base.KeyspaceID(out.ranges[i].KeyspaceId); ks != base.KeyspaceRoot && ks != base.KeyspaceMeta {
+			break
+		}
+		if err := r.readIndex(ctx, out.ranges[i], out); err != nil {
+			return nil, err
+		}
+	}
+	return out, nil
+}
+
+func (r recordReader) readSys(ctx context.Context, out *records) (err error) {
+	if r.idle && !r.Where(base.KeyspaceSys, nil).Local {
+		return errCostly
+	}
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
+	defer cancel()
+	sys := systable.Serializable(r.Router)
+	if out.keyspaces, err = systable.Keyspaces(ctx, sys); err != nil {
+		return err
+	}
+	if out.policies, err = systable.Policies(ctx, sys); err != nil {
+		return err
+	}
+	if out.operations, err = systable.Operations(ctx, sys); err != nil {
+		return err
+	}
+	out.documents, err = systable.Documents(ctx, sys)
+	return err
+}
+
+// readIndex appends the descriptors in one range of the index.
+func (r recordReader) readIndex(ctx context.Context, index *metapb.RangeDescriptor, out *records) error {
+	ks := base.KeyspaceID(index.KeyspaceId)
+	for key := orZero(index.Start); key != nil; {
+		if r.idle && !r.Where(ks, key).Local {
+			return errCostly
+		}
+		reading, cancel := context.WithTimeout(ctx, readTimeout)
+		page, next, err := r.Page(reading, ks, &pb.RangeRequest{Key: key, RangeEnd: orZero(index.End), Limit: indexPage, Serializable: true})
+		if cancel(); err != nil {
+			return err
+		}
+		for _, kv := range page.Kvs {
+			if d, err := desc.Decode(kv.Value); err == nil { // cairn check reports the others
+				out.ranges = append(out.ranges, d)
+			}
+		}
+		if key = next; r.idle && len(out.ranges) > maxIdleRanges {
+			return errTooMany
+		}
+	}
+	return nil
+}
+
+// orZero returns the bound of a span as etcd's requests write it: an open one is a zero byte.
+func orZero(bound []byte) []byte {
+	if len(bound) == 0 {
+		return []byte{0}
+	}
+	return bound
+}

@@ -1,0 +1,184 @@
+package console
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/node/recorder"
+)
+
+// sample builds one view.
+type sample struct {
+	now      time.Time
+	self     uint64
+	previous view
+	members  *clusterpb.ListNodesResponse
+	supports []*clusterpb.SupportEntry // of this node
+	leaderOf func(base.RangeID) base.NodeID
+	survey   *survey
+
+	view       view
+	nodes      map[uint64]nodeEntry
+	toExplain  []uint64 // misplaced ranges, in the order of the index
+	mostShards uint32
+}
+
+// sampler is the state of the goroutine that follows the cluster.
+type sampler struct {
+	*Console
+	archive    archive
+	last       *sample
+	records    *records // nil: not read
+	ranges     int      // in the last records that were read
+	staleSince int64
+
+	nodesMeasured, rangesMeasured time.Time
+
+	survey    *survey
+	surveyed  time.Time         // start of the last survey
+	unsettled bool              // the view has changed since then
+	cursors   map[uint64]uint64 // in the nodes' events
+	explained int               // ranges so far, to take turns
+}
+
+// run samples until the console stops. A survey runs next to it, because it waits for nodes that are down.
+func (s *sampler) run(ctx context.Context) {
+	s.archive.file = recorder.Open(recorder.Config{Path: s.cfg.Path, MaxBytes: archiveBytes, Logger: s.cfg.Logger})
+	defer s.archive.file.Close()
+	s.archive.restore(s.history, s.now())
+	timer := time.NewTimer(idleInterval)
+	defer timer.Stop()
+	surveys, surveying := make(chan *survey, 1), false
+	for {
+		var f frame
+		select {
+		case <-timer.C:
+		case <-s.opened:
+		case s.survey = <-surveys:
+			surveying, s.cursors, f.Events, f.Omitted = false, s.survey.next, s.survey.events, s.survey.omitted
+		case <-ctx.Done():
+			return
+		}
+		open := s.isOpen()
+		s.publish(f, s.take(ctx, open))
+		if !open {
+			timer.Reset(s.idleInterval())
+			continue
+		}
+		timer.Reset(sampleInterval + time.Duration(s.ranges)*samplePerRange)
+		if !surveying && s.surveyDue() {
+			q := s.ask()
+			surveying = true
+			s.running.Go(func() { surveys <- s.takeSurvey(ctx, q) })
+		}
+	}
+}
+
+func (s *sampler) idleInterval() time.Duration {
+	if s.records == nil {
+		return idleInterval
+	}
+	return idleInterval + time.Duration(s.ranges)*idlePerRange
+}
+
+// take builds the current view. Unless a page is open, it sends nothing to other nodes.
+func (s *sampler) take(ctx context.Context, open bool) *sample {
+	if !open {
+		s.survey = &survey{}
+	}
+	s.readRecords(ctx, open)
+	x := &sample{
+		now: s.now(), self: uint64(s.cfg.Node), previous: s.last.view, members: s.cfg.Members(), supports: s.cfg.Store.SupportEntries(), survey: s.survey,
+		view: make(view, len(s.last.view)), nodes: map[uint64]nodeEntry{},
+		leaderOf: func(id base.RangeID) base.NodeID {
+			st, _ := s.cfg.Store.State(id)
+			return st.LeaderNode
+		},
+	}
+	x.addNodes(due(&s.nodesMeasured, x.now, time.Duration(len(x.members.Nodes))*measurePerNode))
+	cluster := clusterEntry{Self: x.self, Reporter: x.members.ToldBy, StaleSince: s.staleSince, Partial: s.records == nil}
+	if r := s.records; r != nil {
+		cluster.FailedAfterMillis = policy.Cluster(policy.Of(r.policies, 0)).Cluster.FailedAfterMillis
+		x.addRanges(r, due(&s.rangesMeasured, x.now, time.Duration(s.ranges)*measurePerRange))
+		x.addOperations(r, s.cfg.Targets().GetRollouts())
+	}
+	x.view["cluster"] = cluster
+	return x
+}
+
+func (s *sampler) readRecords(ctx context.Context, open bool) {
+	var r *records
+	err := errCostly
+	if open || s.ranges <= maxIdleRanges {
+		r, err = recordReader{s.cfg.Router, !open}.read(ctx)
+	}
+	switch {
+	case err == nil:
+		s.records, s.ranges, s.staleSince = r, len(r.ranges), 0
+	case errors.Is(err, errCostly):
+		s.records, s.staleSince = nil, 0
+		if errors.Is(err, errTooMany) {
+			s.ranges = maxIdleRanges + 1
+		}
+	case s.staleSince == 0:
+		s.staleSince = s.now().UnixMilli()
+		s.cfg.Logger.Debug("cannot read the records for the console", "error", err)
+	}
+}
+
+// due reports whether an interval, and at least measureInterval, has passed since last. If so, it sets last.
+func due(last *time.Time, now time.Time, interval time.Duration) bool {
+	if now.Sub(*last).Abs() < max(interval, measureInterval) { // the clock may have been set back
+		return false
+	}
+	*last = now
+	return true
+}
+
+// publish completes a frame with the changes of the view, and adds it to the history unless it is empty.
+func (s *sampler) publish(f frame, x *sample) {
+	f.Time, f.Whole, f.Set = x.now.UnixMilli(), s.archive.wholeDue(x.now), map[string]json.RawMessage{}
+	for name, entry := range x.view {
+		if f.Whole || !reflect.DeepEqual(entry, x.previous[name]) {
+			f.Set[name] = encode(entry)
+			s.unsettled = s.unsettled || !strings.HasPrefix(name, "load/") && !strings.HasPrefix(name, "usage/")
+		}
+	}
+	for name := range x.previous {
+		if x.view[name] == nil {
+			f.Set[name] = nil
+		}
+	}
+	x.previous, s.last = nil, x
+	if len(f.Set)+len(f.Events) > 0 {
+		s.history.add(s.archive.append(f))
+	}
+}
+
+func (s *sampler) surveyDue() bool {
+	interval := surveyInterval + time.Duration(len(s.last.nodes))*surveyPerNode + time.Duration(min(s.ranges, maxSurveyedRanges))*surveyPerRange
+	if !s.unsettled && s.survey.nodes != nil {
+		interval *= calmSurveys
+	}
+	return time.Since(s.surveyed) >= interval
+}
+
+// ask returns the question of the next survey.
+func (s *sampler) ask() question {
+	s.surveyed, s.unsettled = time.Now(), false
+	q := question{replicas: s.ranges <= maxSurveyedRanges, shards: s.last.mostShards, after: s.cursors, since: s.now().Add(-historySpan)}
+	if all := s.last.toExplain; len(all) > 0 {
+		first := s.explained % len(all)
+		q.misplaced = slices.Concat(all[first:], all[:first])[:min(len(all), maxExplained)]
+		s.explained += len(q.misplaced)
+	}
+	return q
+}

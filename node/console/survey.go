@@ -1,0 +1,99 @@
+package console
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// question is what a survey asks.
+type question struct {
+	replicas  bool
+	shards    uint32            // of the largest group
+	after     map[uint64]uint64 // positions in the nodes' events
+	since     time.Time         // of the oldest event
+	misplaced []uint64          // ranges to explain
+}
+
+// survey is what only the nodes and the schedulers know. It is taken only while a page is open, and is immutable.
+type survey struct {
+	nodes   map[uint64]*clusterpb.NodeStatusResponse // of those that have answered
+	leaders map[uint64]uint64                        // by range
+	usage   map[uint64]usageEntry                    // by range
+	stuck   map[uint64]string                        // by explained range; empty: it is not
+	events  []event
+	omitted uint64
+	next    map[uint64]uint64 // for question.after
+}
+
+func (c *Console) takeSurvey(ctx context.Context, q question) *survey {
+	req := &clusterpb.NodeStatusRequest{Ranges: q.replicas, Shards: &clusterpb.ListShardsRequest{}, Events: &clusterpb.ListEventsRequest{
+		Filter: &eventpb.Filter{SinceUnixMicros: q.since.UnixMicro()}, After: q.after, Limit: maxEvents,
+	}}
+	if q.replicas {
+		req.Shards.Limit = q.shards
+	}
+	s := &survey{nodes: c.cfg.AskAll(ctx, req), leaders: map[uint64]uint64{}, usage: map[uint64]usageEntry{}, stuck: map[uint64]string{}}
+	s.mergeReplicas()
+	s.mergeEvents(q.after)
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
+	defer cancel()
+	for _, id := range q.misplaced {
+		if x, _, err := c.cfg.Explain(ctx, base.RangeID(id)); err == nil {
+			if s.stuck[id] = ""; x.Stuck {
+				s.stuck[id] = x.Reason
+			}
+		}
+	}
+	return s
+}
+
+func (s *survey) mergeReplicas() {
+	terms := map[uint64]uint64{}
+	for node, status := range s.nodes {
+		for _, r := range status.Replicas {
+			if id := r.Descriptor_.GetRangeId(); r.Leader && r.Term > terms[id] {
+				terms[id], s.leaders[id] = r.Term, node
+				s.usage[id] = usageEntry{Rate: round(r.Rate)}
+			}
+		}
+	}
+	for _, status := range s.nodes {
+		for _, shard := range status.Shards {
+			id := shard.Descriptor_.GetRangeId()
+			for _, c := range shard.Copies {
+				s.usage[id] = usageEntry{Rate: s.usage[id].Rate, Bytes: max(s.usage[id].Bytes, round(float64(c.Bytes)))}
+			}
+		}
+	}
+}
+
+func (s *survey) mergeEvents(after map[uint64]uint64) {
+	s.next = map[uint64]uint64{}
+	maps.Copy(s.next, after)
+	var all []*eventpb.Event
+	for _, status := range s.nodes {
+		all, s.omitted = append(all, status.Events.GetEvents()...), s.omitted+status.Events.GetOmitted()
+		maps.Copy(s.next, status.Events.GetNext())
+	}
+	slices.SortFunc(all, func(a, b *eventpb.Event) int { return cmp.Compare(a.UnixMicros, b.UnixMicros) })
+	excess := max(0, len(all)-maxEvents)
+	s.omitted += uint64(excess)
+	for _, e := range all[excess:] {
+		text := e.Message
+		if e.Caller != "" {
+			text = e.Caller + ": " + text
+		}
+		s.events = append(s.events, event{
+			ID: fmt.Sprint(e.NodeId, "/", e.Seq), Time: e.UnixMicros / 1000, Node: e.NodeId, Kind: enumName("KIND_", e.Kind), Group: e.Group, Shard: e.Shard,
+			Range: e.RangeId, Peer: e.PeerNodeId, Text: text,
+		})
+	}
+}

@@ -1,0 +1,138 @@
+package console
+
+// A view is the state of the cluster as a map. A key is the kind of its entry, followed by a slash and an id unless there is only one. The entries
+// are sent as JSON, and web/src/view.ts declares the same types. Times are Unix milliseconds.
+type view map[string]any
+
+// clusterEntry has the key "cluster".
+type clusterEntry struct {
+	Self uint64 `json:"self"`
+	// Reporter is the leader of `sys`, which reports the health of all nodes. 0: this node hears none, and reports what it knows itself.
+	Reporter          uint64 `json:"reporter,omitempty"`
+	FailedAfterMillis uint64 `json:"failedAfter,omitempty"`
+	// StaleSince is set while the records cannot be read. The view then has the last ones.
+	StaleSince int64 `json:"staleSince,omitempty"`
+	// Partial is set if the view has only nodes, because reading the rest costs too much while no page is open.
+	Partial bool `json:"partial,omitempty"`
+}
+
+// nodeEntry has the key "node/ID".
+type nodeEntry struct {
+	Name       string   `json:"name"`
+	Address    string   `json:"address"`
+	Locality   []string `json:"locality,omitempty"` // as KEY=VALUE, the outermost first
+	Attributes []string `json:"attributes,omitempty"`
+	Groups     []string `json:"groups,omitempty"` // shard groups for which it has an agent
+	Version    string   `json:"version"`
+	State      string   `json:"state"`
+	Cordoned   bool     `json:"cordoned,omitempty"`
+	Draining   bool     `json:"draining,omitempty"`
+	Down       bool     `json:"down,omitempty"`
+	Slow       bool     `json:"slow,omitempty"`
+	Since      int64    `json:"since,omitempty"` // of being down or slow
+	Hears      []uint64 `json:"hears,omitempty"` // peers that it supports
+	Deaf       []uint64 `json:"deaf,omitempty"`  // peers that it does not support
+
+	Problem   string          `json:"problem,omitempty"` // of its database
+	Documents []documentState `json:"documents,omitempty"`
+}
+
+// documentState is the version of a document that a node has.
+type documentState struct {
+	Name        string   `json:"name"`
+	Version     uint64   `json:"version"`
+	Differences []string `json:"differences,omitempty"`
+	Problem     string   `json:"problem,omitempty"`
+}
+
+// loadEntry has the key "load/NODE". Its numbers have two significant digits.
+type loadEntry struct {
+	Evidence    string  `json:"evidence,omitempty"` // for being down or slow
+	Rate        float64 `json:"rate"`               // requests per second
+	SyncMillis  float64 `json:"sync"`
+	LateMillis  float64 `json:"late"`
+	TripMillis  float64 `json:"trip"` // median over its peers
+	DiskPercent float64 `json:"disk"`
+}
+
+// keyspaceEntry has the key "keyspace/ID".
+type keyspaceEntry struct {
+	Name        string `json:"name"`
+	Shards      uint32 `json:"shards,omitempty"`
+	Replicas    uint32 `json:"replicas"`
+	Constraints string `json:"constraints,omitempty"`
+}
+
+// rangeEntry has the key "range/ID". Its replicas are given by their nodes.
+type rangeEntry struct {
+	Keyspace    uint64   `json:"keyspace"`
+	Shard       *uint32  `json:"shard,omitempty"`
+	Start       string   `json:"start,omitempty"`
+	Voters      []uint64 `json:"voters"`
+	Learners    []uint64 `json:"learners,omitempty"`
+	Leader      uint64   `json:"leader,omitempty"` // 0: a shard has none; that of another range may be unknown
+	Epoch       uint64   `json:"epoch,omitempty"`
+	Paused      bool     `json:"paused,omitempty"`
+	Constraints string   `json:"constraints,omitempty"` // of this shard alone
+	Violates    string   `json:"violates,omitempty"`    // a constraint
+	Stuck       string   `json:"stuck,omitempty"`       // why the planner cannot move it
+}
+
+// usageEntry has the key "usage/RANGE". Its numbers have two significant digits.
+type usageEntry struct {
+	Rate  float64 `json:"rate"`
+	Bytes float64 `json:"bytes,omitempty"` // of a shard's largest copy
+}
+
+// operationEntry has the key "operation/ID". See metapb.Operation.
+type operationEntry struct {
+	Title          string        `json:"title"`
+	Kind           string        `json:"kind"`
+	State          string        `json:"state"`
+	Nodes          []uint64      `json:"nodes,omitempty"`
+	Range          uint64        `json:"range,omitempty"`
+	Created        int64         `json:"created"`
+	Changed        int64         `json:"changed"`
+	Until          int64         `json:"until,omitempty"`
+	Waiting        string        `json:"waiting,omitempty"`
+	Outcome        string        `json:"outcome,omitempty"`
+	Total          uint64        `json:"total"`
+	Left           uint64        `json:"left"`
+	EstimateMillis int64         `json:"estimate,omitempty"`
+	Rollout        *rolloutState `json:"rollout,omitempty"`
+}
+
+// rolloutState is a part of metapb.Rollout.
+type rolloutState struct {
+	Document  string   `json:"document,omitempty"`
+	From      uint64   `json:"from"`
+	To        uint64   `json:"to"`
+	Stage     string   `json:"stage,omitempty"`
+	Phase     string   `json:"phase,omitempty"`
+	Passed    []uint64 `json:"passed,omitempty"`
+	Exempt    []uint64 `json:"exempt,omitempty"`
+	Scope     []uint64 `json:"scope,omitempty"`
+	Verdict   string   `json:"verdict,omitempty"`
+	Failure   string   `json:"failure,omitempty"`
+	Reverting bool     `json:"reverting,omitempty"`
+}
+
+// documentEntry has the key "document/NAME". See metapb.Document.
+type documentEntry struct {
+	Latest   uint64 `json:"latest"`
+	Stable   uint64 `json:"stable"`
+	Previous uint64 `json:"previous"`
+}
+
+// event is an event that a node has recorded. Events are not part of the view: each is in one frame.
+type event struct {
+	ID    string  `json:"id"`
+	Time  int64   `json:"time"`
+	Node  uint64  `json:"node"`
+	Kind  string  `json:"kind"`
+	Group string  `json:"group,omitempty"`
+	Shard *uint32 `json:"shard,omitempty"`
+	Range uint64  `json:"range,omitempty"`
+	Peer  uint64  `json:"peer,omitempty"`
+	Text  string  `json:"text"`
+}

@@ -1,0 +1,101 @@
+// The types of the stream. ../../view.go documents them.
+
+export interface Entries {
+  cluster: { self: number; reporter?: number; failedAfter?: number; staleSince?: number; partial?: boolean }
+  node: {
+    name: string
+    address: string
+    locality?: string[]
+    attributes?: string[]
+    groups?: string[]
+    version: string
+    state: string
+    cordoned?: boolean
+    draining?: boolean
+    down?: boolean
+    slow?: boolean
+    since?: number
+    hears?: number[]
+    deaf?: number[]
+    problem?: string
+    documents?: { name: string; version: number; differences?: string[]; problem?: string }[]
+  }
+  load: { evidence?: string; rate: number; sync: number; late: number; trip: number; disk: number }
+  keyspace: { name: string; shards?: number; replicas: number; constraints?: string }
+  range: {
+    keyspace: number
+    shard?: number
+    start?: string
+    voters: number[]
+    learners?: number[]
+    leader?: number
+    epoch?: number
+    paused?: boolean
+    constraints?: string
+    violates?: string
+    stuck?: string
+  }
+  usage: { rate: number; bytes?: number }
+  operation: {
+    title: string
+    kind: string
+    state: string
+    nodes?: number[]
+    range?: number
+    created: number
+    changed: number
+    until?: number
+    waiting?: string
+    outcome?: string
+    total: number
+    left: number
+    estimate?: number
+    rollout?: Rollout
+  }
+  document: { latest: number; stable: number; previous: number }
+}
+
+export interface Rollout {
+  document?: string
+  from: number
+  to: number
+  stage?: string
+  phase?: string
+  passed?: number[]
+  exempt?: number[]
+  scope?: number[]
+  verdict?: string
+  failure?: string
+  reverting?: boolean
+}
+
+export interface Event {
+  id: string
+  time: number
+  node: number
+  kind: string
+  group?: string
+  shard?: number
+  range?: number
+  peer?: number
+  text: string
+}
+
+export interface Frame {
+  time: number
+  whole?: boolean
+  set?: Record<string, unknown>
+  events?: Event[]
+  omitted?: number
+}
+
+export interface Viewer {
+  name: string
+  mayOperate: boolean
+  mayAdmin: boolean
+}
+
+/** Message is what the worker passes on: an event of the stream, or the reason why the stream has ended. */
+export type Message =
+  | { name: 'hello' | 'frame' | 'time'; data: string; received: number }
+  | { name: 'lost'; status: number; reason: string }

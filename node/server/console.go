@@ -1,0 +1,40 @@
+package server
+
+import (
+	"context"
+	"net/http"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/console"
+)
+
+// streamConsole serves the stream of the console until the server stops, or the caller loses a permission.
+func (s *Server) streamConsole(w http.ResponseWriter, r *http.Request) {
+	n := s.cfg.node()
+	if n == nil {
+		http.Error(w, s.cfg.Bootstrap.NotMember().Error(), http.StatusServiceUnavailable)
+		return
+	}
+	pass := passOf(r.Context())
+	ctx, end := s.untilEnding(pass.Last(r.Context()))
+	defer end()
+	n.Console.Stream(w, r.WithContext(ctx), console.Viewer{Name: pass.Caller.String(), MayOperate: pass.Has(auth.Operator), MayAdmin: pass.Has(auth.Admin)})
+}
+
+// Members returns the nodes and their health from this node's memory. Call it only after Provide.
+func (s *Server) Members() *clusterpb.ListNodesResponse {
+	resp, _ := (&clusterService{cfg: s.cfg}).ListNodes(context.Background(), &clusterpb.ListNodesRequest{Local: true}) // a local list cannot fail
+	return resp
+}
+
+// AskAll sends a request to all nodes, and returns the responses by node. Call it only after Provide.
+func (s *Server) AskAll(ctx context.Context, req *clusterpb.NodeStatusRequest) map[uint64]*clusterpb.NodeStatusResponse {
+	responses := make(map[uint64]*clusterpb.NodeStatusResponse)
+	for _, a := range s.cfg.askAll(ctx, req) {
+		if a.err == nil {
+			responses[a.record.NodeId] = a.status
+		}
+	}
+	return responses
+}
