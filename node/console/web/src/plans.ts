@@ -58,7 +58,7 @@ export function rollOut(document: string, to: number, stable: number, last: Roll
   const text = 'One batch of nodes gets it at a time, and must stay healthy before the next follows.'
   return to < stable
     ? { label: `Roll back to v${to}`, question: `Roll ${document} back to v${to}?`, confirm: 'Roll back', danger: true, command: `cairn config rollback ${document} --to v${to}${flags}`, text, run }
-    : { label: `Roll out v${to}`, question: `Roll out ${document} v${to}?`, confirm: 'Roll it out', command: `cairn config rollout ${document} --version v${to}${flags}`, text, run }
+    : { label: `Roll out v${to}`, question: `Roll out ${document} v${to}?`, confirm: 'Roll it out', command: `cairn config rollout ${document} --to v${to}${flags}`, text, run }
 }
 
 interface Constraint {

@@ -61,6 +61,11 @@ export class Timeline {
     return values
   }
 
+  /** after returns the time of the first step at or after a moment. */
+  after(time: number) {
+    return time < this.start ? time : this.steps.find(step => step.time >= time)?.time ?? time
+  }
+
   /** start is the earliest moment that is known. */
   get start() {
     return this.steps[0]?.time ?? Infinity

@@ -1,0 +1,65 @@
+import { cluster, mainKind, noun, type Kind } from '../cluster'
+import { capital, count, number, word } from '../format'
+import { Command, Item, Page } from '../parts/common'
+import { isOrAre, verb } from '../parts/text'
+import { Picture } from '../picture/Picture'
+import { shownRows } from '../picture/rows'
+import { problems } from '../problems'
+import { href, isPast } from '../state'
+import { Progress } from './Operations'
+
+const MOST_PROBLEMS = 5
+
+/** servedText says how many shards or ranges are served, without a full stop. */
+export function servedText(kind: Kind) {
+  const { info, troubled, [kind]: all } = cluster()
+  const out = troubled.filter(r => r.kind === kind && !r.served).length
+  if (info?.partial) return 'Only the nodes are known for this moment'
+  if (out === 0) return all.length === 1 ? `The one ${noun(kind)} ${verb('is')} served` : `All ${count(all.length, noun(kind))} ${verb('are')} served`
+  const caveat = info?.reporter ? '' : `, as far as n${info?.self} can tell`
+  return out === all.length ? `No ${noun(kind)} ${verb('is')} served${caveat}` : `${number(out)} of ${count(all.length, noun(kind))} ${isOrAre(out)} not served${caveat}`
+}
+
+/** Overview answers: is everything served, and does anything need me? */
+export function Overview() {
+  const { nodes, operations, shards, info } = cluster()
+  const all = problems()
+  const active = operations.filter(op => op.active)
+  const needs = `${all.length === 0 ? 'Nothing' : `${capital(word(all.length))} thing${all.length > 1 ? 's' : ''}`} ${verb(all.length > 1 ? 'need' : 'needs')} you.`
+  return (
+    <Page title="Overview" headline={`${servedText(mainKind())}. ${needs}`} command="cairn status">
+      {all.length + active.length > 0 && (
+        <div class="two lead">
+          {all.length > 0 && (
+            <section>
+              <h2>Needs you</h2>
+              <ul class="items">{all.slice(0, MOST_PROBLEMS).map(problem => <Item {...problem} />)}</ul>
+              {all.length > MOST_PROBLEMS && <p class="foot">{number(all.length - MOST_PROBLEMS)} more: see the <a href={href('nodes')}>nodes</a> and <a href={href('shards')}>shards</a>.</p>}
+            </section>
+          )}
+          {active.length > 0 && <section><h2>Under way</h2><ul class="items">{active.map(op => <Progress key={op.id} op={op} />)}</ul></section>}
+        </div>
+      )}
+      <Picture rows={shownRows()} kind={mainKind()} tools />
+      {shards.length === 0 && !info?.partial && !isPast() && all.length === 0 && <NextSteps missing={3 - nodes.length} address={nodes[0]?.address} />}
+    </Page>
+  )
+}
+
+/** NextSteps guides the operator of a new cluster. */
+function NextSteps({ missing, address }: { missing: number; address: string }) {
+  return (
+    <section>
+      <h2>Next steps</h2>
+      <ul class="items">
+        {missing > 0 && (
+          <Item mark="out" title={`Start ${word(missing)} more ${missing > 1 ? 'nodes' : 'node'}`} text="With three nodes, any one may fail. A secure cluster also needs CAIRN_TOKEN, from cairn token create."
+            actions={<Command text={`cairn start --store DIR --advertise HOST:7400 --join ${address}`} />} />
+        )}
+        <Item mark="gone" title="Store metadata" text="Every node serves etcd’s API." actions={<Command text={`etcdctl --endpoints ${address} put greeting hello`} />} />
+        <Item mark="gone" title="Let Cairn manage a database" text="It decides where the copies of each shard live and which one leads. It never sees the data."
+          actions={<Command text="cairn shard-group create --help" />} />
+      </ul>
+    </section>
+  )
+}

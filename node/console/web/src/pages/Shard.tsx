@@ -1,0 +1,112 @@
+import { call, useAnswer, type Explanation } from '../api'
+import { cluster, isLeaving, nodeName, pileOf, usageOf, type Range } from '../cluster'
+import { bytes, number, sentence } from '../format'
+import { Facts, Missing, Page, Pending, Verdict } from '../parts/common'
+import { Mark } from '../parts/Mark'
+import { Linked, nodeList, verb } from '../parts/text'
+import { idsParam, isPast, param, setParams, state, toggleId } from '../state'
+import { Story } from './Events'
+import { Sieve } from './Sieve'
+
+/** ShardPage answers, for a shard or a range: why is it here, why does it not move, and what if? */
+export function ShardPage({ name }: { name: string }) {
+  const { shards, ranges } = cluster()
+  const range = ranges.find(r => r.name === name) ?? shards.find(r => r.name === name)
+  return range ? <Details range={range} /> : <Missing what="shard or range" name={name} command="cairn status --ranges" />
+}
+
+function Details({ range }: { range: Range }) {
+  const usage = usageOf(range)
+  const path = `ranges/${range.id}/explain?from_node=${Number(param('from'))}`
+  const answer = useAnswer(async () => (isPast() ? undefined : (await call<{ explanation: Explanation }>(path)).explanation), path + isPast(), state.timeline.version)
+  return (
+    <Page title={range.name} headline={`r${range.id} ${condition(range)}.`} command={`cairn ${range.kind === 'shards' ? 'shard' : 'range'} why ${range.name}`}>
+      <Facts facts={{
+        [range.kind === 'shards' ? 'Group' : 'Keyspace']: range.space.name, 'From key': range.start, Epoch: range.epoch, Size: usage?.bytes && bytes(usage.bytes),
+        Load: usage && `${number(usage.rate)} requests/s`, Constraints: range.constraints ?? range.space.constraints ?? 'none',
+      }} />
+      <div class="two lead">
+        <div>
+          <Copies range={range} explanation={answer.value} />
+          {answer.value ? <Sieve range={range} explanation={answer.value} /> : (
+            <section>
+              <h2>What does the planner say?</h2>
+              {range.stuck && <Verdict mark="stuck" text={sentence(range.stuck)} />}
+              {isPast() ? <p class="foot">It explains its rules only for the present. Its decisions are among the events.</p> : <Pending answer={answer} />}
+            </section>
+          )}
+        </div>
+        <div>
+          <IfStopped range={range} />
+          <Story about={e => e.range === range.id || (e.group === range.space.name && e.shard !== undefined && e.shard === range.shard)} />
+        </div>
+      </div>
+    </Page>
+  )
+}
+
+function condition(r: Range) {
+  const { node } = cluster()
+  const down = r.voters.filter(id => !node.get(id)?.up)
+  const leaving = r.voters.filter(id => isLeaving(node.get(id)))
+  if (r.live < r.quorum) return `${verb('is')} not served: ${r.live} of ${r.voters.length} copies answer, and ${r.quorum} are needed`
+  if (!r.served) return `${verb('is')} not served: no copy leads it`
+  const served = `${verb('is')} served${r.leader ? ` by n${r.leader}` : ''}`
+  if (r.learners) return `${served}, while a copy arrives on ${nodeList(r.learners)}`
+  if (r.violates) return `${served}, but ${verb('does')} not meet the constraint ${r.violates}`
+  if (r.stuck && down.length > 0) return `${served}, but its copy on ${nodeList(down)} ${verb('cannot')} be replaced`
+  if (r.stuck) return `${served}, but ${verb('cannot')} ${leaving.length > 0 ? `leave ${nodeList(leaving)}` : 'move'}`
+  if (down.length > 0) return `${served}; its copy on ${nodeList(down)} ${verb('does')} not answer`
+  if (leaving.length > 0) return `${served}, and ${verb('has')} to leave ${nodeList(leaving)}`
+  return `${served}, and ${verb('is')} ${r.paused ? 'paused' : 'where it should be'}`
+}
+
+function Copies({ range, explanation }: { range: Range; explanation?: Explanation }) {
+  type Shards = { shards: { copies: { node_id: string; waiting: string; warnings: string[] }[] }[] }
+  const path = range.kind === 'shards' && !isPast() ? `shard-groups/${range.space.name}/shards?first=${range.shard}&limit=1` : ''
+  const copies = useAnswer(async () => (path ? (await call<Shards>(path)).shards[0].copies : []), path, state.timeline.version).value
+  return (
+    <section>
+      <h2 class="sr">Copies</h2>
+      <table class="own">
+        <thead><tr><th>Copy on</th><th>Role</th><th>What the planner and the database say</th></tr></thead>
+        <tbody>
+          {[...range.voters, ...(range.learners ?? [])].map(id => {
+            const node = cluster().node.get(id)
+            const chosen = explanation?.from_node === `${id}`
+            const rating = explanation?.candidates.find(c => c.node_id === `${id}`)
+            const copy = copies?.find(c => c.node_id === `${id}`)
+            const remarks = [copy?.waiting, copy?.warnings, rating?.against, rating?.in_favour].flat().filter(Boolean)
+            return (
+              <tr key={id} class={chosen ? 'on' : ''}>
+                <td>
+                  <button aria-pressed={chosen} title="Ask where this copy could go" onClick={() => setParams({ from: `${id}` })}><Mark kind={pileOf(range, node)} /> <b>{nodeName(id)}</b></button>
+                  {' '}<span class="soft x">{node?.zone}</span>
+                </td>
+                <td>{!node?.up ? 'silent' : id === range.leader ? 'leads' : range.voters.includes(id) ? 'follows' : 'arrives'}</td>
+                <td><Linked text={remarks.join('; ')} /></td>
+              </tr>
+            )
+          })}
+        </tbody>
+      </table>
+    </section>
+  )
+}
+
+function IfStopped({ range }: { range: Range }) {
+  const off = idsParam('off')
+  const left = range.voters.filter(id => !off.includes(id) && cluster().node.get(id)?.up).length
+  const remain = `${left} of ${range.voters.length} copies would be left`
+  return (
+    <section>
+      <h2>What if its nodes stopped?</h2>
+      <div class="seg" role="group" aria-label="Nodes that would stop">
+        {range.voters.map(id => <button aria-pressed={off.includes(id)} onClick={() => toggleId('off', id)}>Stop {nodeName(id)}</button>)}
+      </div>
+      {off.length === 0 ? <p class="foot">Choose the nodes that would stop.</p>
+        : left < range.quorum ? <Verdict mark="dead" text={`It would stop: ${remain}, and ${range.quorum} are needed.`} />
+        : <Verdict mark="lead" text={`${remain}. ${off.includes(range.leader ?? 0) ? 'They would elect a new leader.' : 'Its leader would continue.'}`} />}
+    </section>
+  )
+}
