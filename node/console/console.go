@@ -34,7 +34,7 @@ type Config struct {
 	// AskAll sends a request to all nodes, and returns the responses by node.
 	AskAll func(context.Context, *clusterpb.NodeStatusRequest) map[uint64]*clusterpb.NodeStatusResponse
 	// Explain asks the scheduler of a range.
-	Explain    func(context.Context, base.RangeID) (*metapb.Explanation, base.NodeID, error)
+	Explain    func(ctx context.Context, id base.RangeID, from base.NodeID) (*metapb.Explanation, base.NodeID, error)
 	UnixMicros func() int64
 	Logger     *slog.Logger
 }

@@ -46,7 +46,7 @@ func (c *Console) takeSurvey(ctx context.Context, q question) *survey {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	for _, id := range q.misplaced {
-		if x, _, err := c.cfg.Explain(ctx, base.RangeID(id)); err == nil {
+		if x, _, err := c.cfg.Explain(ctx, base.RangeID(id), 0); err == nil {
 			if s.stuck[id] = ""; x.Stuck {
 				s.stuck[id] = x.Reason
 			}
