@@ -39,6 +39,22 @@ test-servers: ## test the agents with real servers of PostgreSQL and etcd (needs
 test-rollouts: ## test rollouts, restarts, and the upgrade from the previous version under load, with real processes (needs git's history; 5 minutes)
 	go test -count=1 -timeout 25m -v ./node/e2e -run 'Test(Rollouts|Upgrade).*UnderLoad' -rollouts
 
+WEB := node/console/web
+
+$(WEB)/node_modules: $(WEB)/package-lock.json
+	cd $(WEB) && npm ci && touch node_modules
+
+.PHONY: console
+console: $(WEB)/node_modules ## build the web console into node/console/dist, which is committed (needs Node.js 20)
+	cd $(WEB) && npx tsc && node build.js
+
+.PHONY: test-console
+test-console: ## check that node/console/dist is up to date, and test the console in Chromium with real nodes (needs Node.js 20 and Chromium)
+	@if ! command -v npm >/dev/null || [ ! -x "$${CHROMIUM:-/usr/bin/chromium}" ]; then \
+		echo "SKIPPED test-console: requires npm, and Chromium at /usr/bin/chromium or \$$CHROMIUM"; exit 0; fi; \
+	$(MAKE) $(WEB)/node_modules build shardkv; \
+	cd $(WEB); npx tsc; node build.js --check; node --test-reporter=spec test/console.test.js
+
 # Without node/e2e, which tests the released binary, and the core, the simulator and the checks of the source, which start no goroutines.
 SHELL_PACKAGES = $$(go list ./... | grep -vE '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys|linearizability/(sim|workloads|models|checkers|mutants)|linearizability)$$')
 
@@ -111,6 +127,10 @@ bench-postgres: ## time without writes after a fault of PostgreSQL's primary, co
 bench-tls: build ## cost of TLS and roles for puts and gets, compared with etcd (4 minutes)
 	cd bench/etcd && CGO_ENABLED=0 go build -trimpath -o ../../bin/etcd go.etcd.io/etcd/server/v3
 	cd bench && go run ./cmd/tls -cairn ../bin/cairn -etcd ../bin/etcd
+
+.PHONY: bench-console
+bench-console: build ## cost of open console pages: idle CPU, and the p99 of writes with 50 of them (2 minutes)
+	cd bench && go run ./cmd/console -cairn ../bin/cairn
 
 .PHONY: bench-idle
 bench-idle: ## cost of idle ranges: CPU, frames, memory, restart, failover (10 minutes)

@@ -40,6 +40,8 @@ const (
 	maxPeerLists = 48
 	// maxEndedOperations limits the ended operations in the view.
 	maxEndedOperations = 30
+	// maxKeyBytes limits the start of a range in the view, which only helps to recognize it.
+	maxKeyBytes = 64
 	// indexPage is the number of index entries that one request reads: about 500 kB.
 	indexPage = 5000
 	// readTimeout limits a read of records or of an index page, and all explanations of a survey, so that a lost quorum does not freeze the view.

@@ -12,37 +12,45 @@ import (
 	"github.com/cairndb/cairn/meta/policy"
 )
 
-// addRanges adds keyspaces and their ranges. The usage of ranges is renewed if measure is set.
-func (s *sample) addRanges(r *records, measure bool) {
-	placements := map[uint64]*metapb.PlacementPolicy{}
-	ofShards := map[uint64][]*metapb.Constraint{} // by range
-	add := func(id uint64, name string, shards uint32) {
-		ks := base.KeyspaceID(id)
-		p := policy.Keyspace(ks, policy.Of(r.policies, ks), policy.Of(r.policies, 0)).Placement
-		for _, own := range policy.Of(r.policies, ks).GetShards() {
-			ofShards[own.RangeId] = own.Placement.GetConstraints()
+// keyspace is what the entries of a keyspace's ranges need.
+type keyspace struct {
+	name        string
+	constraints []*metapb.Constraint
+	ofShards    map[uint64][]*metapb.Constraint // by range; they replace the others
+}
+
+// addKeyspaces adds the keyspaces, and returns them by id.
+func (s *sample) addKeyspaces(r *records) map[uint64]keyspace {
+	all := map[uint64]keyspace{}
+	add := func(id base.KeyspaceID, name string, shards uint32) {
+		stored := policy.Of(r.policies, id)
+		// Without the name of the group, which would add a constraint for its agent.
+		p := policy.Keyspace(id, &metapb.PolicyRecord{Placement: stored.GetPlacement()}, policy.Of(r.policies, 0)).Placement
+		k := keyspace{name: name, constraints: p.Constraints, ofShards: map[uint64][]*metapb.Constraint{}}
+		for _, own := range stored.GetShards() {
+			k.ofShards[own.RangeId] = own.Placement.GetConstraints()
 		}
-		placements[id], s.mostShards = p, max(s.mostShards, shards)
-		s.view[key("keyspace", id)] = keyspaceEntry{Name: name, Shards: shards, Replicas: p.Replicas, Constraints: formatConstraints(p.Constraints)}
+		all[uint64(id)], s.mostShards = k, max(s.mostShards, shards)
+		s.view["keyspace/"+name] = keyspaceEntry{Constraints: formatConstraints(p.Constraints)}
 	}
-	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
-		add(uint64(ks), ks.String(), 0)
+	for id := base.KeyspaceRoot; id <= base.KeyspaceDefault; id++ {
+		add(id, id.String(), 0)
 	}
 	for _, k := range r.keyspaces {
-		add(k.KeyspaceId, k.Name, k.ShardGroup.GetShards())
+		add(base.KeyspaceID(k.KeyspaceId), k.Name, k.ShardGroup.GetShards())
 	}
+	return all
+}
+
+// addRanges adds keyspaces and their ranges. The usage of ranges is renewed if measure is set.
+func (s *sample) addRanges(r *records, measure bool) {
+	keyspaces := s.addKeyspaces(r)
 	for _, d := range r.ranges {
-		p := placements[d.KeyspaceId]
-		if p == nil {
+		k, ok := keyspaces[d.KeyspaceId]
+		if !ok {
 			continue // its keyspace was dropped
 		}
-		e, constraints := s.describeRange(d), p.Constraints
-		if own := ofShards[d.RangeId]; len(own) > 0 {
-			e.Constraints, constraints = formatConstraints(own), own
-		}
-		if i := slices.IndexFunc(constraints, func(c *metapb.Constraint) bool { return s.violates(e.Voters, c) }); i >= 0 {
-			e.Violates = formatConstraints(constraints[i : i+1])
-		}
+		e := s.describeRange(d, k)
 		if s.misplaced(&e) {
 			s.toExplain = append(s.toExplain, d.RangeId)
 			before, _ := s.previous[key("range", d.RangeId)].(rangeEntry)
@@ -62,8 +70,8 @@ func (s *sample) addRanges(r *records, measure bool) {
 	}
 }
 
-func (s *sample) describeRange(d *metapb.RangeDescriptor) rangeEntry {
-	e := rangeEntry{Keyspace: d.KeyspaceId, Paused: d.Shard.GetPaused(), Epoch: d.ShardLeader.GetEpoch(), Voters: make([]uint64, 0, len(d.Replicas))}
+func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry {
+	e := rangeEntry{Keyspace: k.name, Paused: d.Shard.GetPaused(), Epoch: d.ShardLeader.GetEpoch(), Voters: make([]uint64, 0, len(d.Replicas))}
 	for _, r := range d.Replicas {
 		if _, votes := desc.Votes(r.Role); votes {
 			e.Voters = append(e.Voters, r.NodeId)
@@ -77,8 +85,15 @@ func (s *sample) describeRange(d *metapb.RangeDescriptor) rangeEntry {
 	} else {
 		e.Leader = cmp.Or(uint64(s.leaderOf(base.RangeID(d.RangeId))), s.survey.leaders[d.RangeId])
 		if len(d.Start) > 0 {
-			e.Start = strconv.Quote(string(d.Start[:min(len(d.Start), 64)]))
+			e.Start = strconv.Quote(string(d.Start[:min(len(d.Start), maxKeyBytes)]))
 		}
+	}
+	constraints := k.constraints
+	if own := k.ofShards[d.RangeId]; len(own) > 0 {
+		e.Constraints, constraints = formatConstraints(own), own
+	}
+	if i := slices.IndexFunc(constraints, func(c *metapb.Constraint) bool { return s.violates(e.Voters, c) }); i >= 0 {
+		e.Violates = formatConstraints(constraints[i : i+1])
 	}
 	return e
 }

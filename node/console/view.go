@@ -55,17 +55,14 @@ type loadEntry struct {
 	DiskPercent float64 `json:"disk"`
 }
 
-// keyspaceEntry has the key "keyspace/ID".
+// keyspaceEntry has the key "keyspace/NAME". Its id would be too large for JavaScript.
 type keyspaceEntry struct {
-	Name        string `json:"name"`
-	Shards      uint32 `json:"shards,omitempty"`
-	Replicas    uint32 `json:"replicas"`
 	Constraints string `json:"constraints,omitempty"`
 }
 
 // rangeEntry has the key "range/ID". Its replicas are given by their nodes.
 type rangeEntry struct {
-	Keyspace    uint64   `json:"keyspace"`
+	Keyspace    string   `json:"keyspace"`
 	Shard       *uint32  `json:"shard,omitempty"`
 	Start       string   `json:"start,omitempty"`
 	Voters      []uint64 `json:"voters"`

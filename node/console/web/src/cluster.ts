@@ -23,7 +23,6 @@ export type Range = Entries['range'] & {
   id: number
   name: string
   kind: Kind
-  space: Entries['keyspace']
   /** live counts the voters on nodes that are up. */
   live: number
   quorum: number
@@ -100,8 +99,8 @@ function build(entries: Map<string, unknown>, stopped: Set<number>): Cluster {
   c.nodes = [...c.node.values()].sort((a, b) => collator.compare(a.zone, b.zone) || collator.compare(a.rack, b.rack) || collator.compare(a.name, b.name))
   c.operations.sort((a, b) => b.id - a.id)
   c.documents.sort((a, b) => collator.compare(a.name, b.name))
-  ranges.sort(([a, x], [b, y]) => x.keyspace - y.keyspace || (x.shard ?? a) - (y.shard ?? b))
-  for (const [id, entry] of ranges) addRange(c, id, entry, entries.get(`keyspace/${entry.keyspace}`) as Entries['keyspace'] | undefined)
+  ranges.sort(([a], [b]) => a - b) // the shards of a group have ascending ids
+  for (const [id, entry] of ranges) addRange(c, id, entry)
   return c
 }
 
@@ -117,7 +116,7 @@ function newNode(id: number, entry: Entries['node'], stopped: boolean): Node {
   }
 }
 
-function addRange(c: Cluster, id: number, entry: Entries['range'], space: Entries['keyspace'] = { name: '?', replicas: 0 }) {
+function addRange(c: Cluster, id: number, entry: Entries['range']) {
   const kind = entry.shard === undefined ? 'ranges' : 'shards'
   const live = entry.voters.reduce((n, voter) => n + Number(c.node.get(voter)?.up ?? false), 0)
   const quorum = (entry.voters.length >> 1) + 1
@@ -127,8 +126,8 @@ function addRange(c: Cluster, id: number, entry: Entries['range'], space: Entrie
   const range: Range = {
     keyspace: entry.keyspace, shard: entry.shard, start: entry.start, voters: entry.voters, learners: entry.learners, epoch: entry.epoch,
     paused: entry.paused, constraints: entry.constraints, violates: entry.violates, stuck: entry.stuck, // not spread, which is ten times slower
-    id, kind, space, live, quorum, served,
-    name: kind === 'shards' ? `${space.name}/${entry.shard}` : `r${id}`,
+    id, kind, live, quorum, served,
+    name: kind === 'shards' ? `${entry.keyspace}/${entry.shard}` : `r${id}`,
     leader: served && leader?.up ? leader.id : undefined,
   }
   c.range.set(id, range)

@@ -77,7 +77,7 @@ const format = (c: Constraint) => `${SIGNS[c.kind]}${c.key && c.key + '='}${c.va
 
 /** withoutConstraint finds the policy that gives a range a constraint: that of its shard, its keyspace or the cluster. It returns it without that. */
 export async function withoutConstraint(range: Range, constraint: string) {
-  const keyspace = range.space.name
+  const keyspace = range.keyspace
   for (const scope of [...(range.constraints ? [{ keyspace, shard: range.shard }] : []), { keyspace }, {}] as { keyspace?: string; shard?: number }[]) {
     const { stored } = await call<{ stored: Policy }>(`policy?${new URLSearchParams(scope as Record<string, string>)}`)
     const all = stored.placement?.constraints ?? []

@@ -119,14 +119,15 @@ function cutLinks(): Problem[] {
 }
 
 function misplaced(): Problem[] {
-  const ranges = cluster().troubled.filter(r => r.served && (r.stuck || (r.violates && !r.learners)))
-  return [...Map.groupBy(ranges, r => `${r.kind} ${r.violates}`).values()].map(group => {
-    const first = group.find(r => r.stuck) ?? group[0]
+  const ranges = cluster().troubled.filter(r => r.served && (r.stuck || r.violates))
+  return [...Map.groupBy(ranges, r => `${r.kind} ${r.violates}`).values()].flatMap(group => {
+    const first = group.find(r => r.stuck)
+    if (!first) return [] // they only wait for their turn
     const one = group.length === 1
     return {
-      mark: first.stuck ? 'stuck' : 'out',
+      mark: 'stuck',
       title: first.violates ? `${subject(group)} ${verb(one ? 'does' : 'do')} not meet the constraint ${first.violates}` : `${subject(group)} ${verb('cannot')} move`,
-      text: first.stuck ? sentence(first.stuck) : 'Cairn moves copies as soon as it can.',
+      text: sentence(first.stuck!),
       actions: link(rangePath(first), one ? 'Show why' : `Show why, for ${first.name}`),
     }
   })

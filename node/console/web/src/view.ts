@@ -21,9 +21,9 @@ export interface Entries {
     documents?: { name: string; version: number; differences?: string[]; problem?: string }[]
   }
   load: { evidence?: string; rate: number; sync: number; late: number; trip: number; disk: number }
-  keyspace: { name: string; shards?: number; replicas: number; constraints?: string }
+  keyspace: { constraints?: string }
   range: {
-    keyspace: number
+    keyspace: string
     shard?: number
     start?: string
     voters: number[]

@@ -25,7 +25,7 @@ export async function serveView(node, frames) {
 /** largeCluster has 1,000 nodes and 100,000 shards. Rack b7 has been silent for 40 s, one shard cannot leave its node, and events flood in. */
 export function largeCluster() {
   const now = Date.now()
-  const set = { cluster: { self: 1, reporter: 1, failedAfter: 300_000 }, 'keyspace/9': { name: 'orders', shards: 100_000, replicas: 3 } }
+  const set = { cluster: { self: 1, reporter: 1, failedAfter: 300_000 }, 'keyspace/orders': {} }
   const zones = [[], [], []]
   for (let id = 1; id <= 1000; id++) {
     const zone = 'abc'[id % 3]
@@ -36,7 +36,7 @@ export function largeCluster() {
   }
   for (let shard = 0; shard < 100_000; shard++) {
     const voters = zones.map((nodes, z) => nodes[(shard * (z * 6 + 1) + Math.floor(shard / 333) * z) % nodes.length])
-    set[`range/${1000 + shard}`] = { keyspace: 9, shard, voters, leader: voters[Math.floor(shard / 7) % 3], epoch: 3 }
+    set[`range/${1000 + shard}`] = { keyspace: 'orders', shard, voters, leader: voters[Math.floor(shard / 7) % 3], epoch: 3 }
   }
   const silent = new Set(zones[1].filter(id => set[`node/${id}`].locality[1] === 'rack=b7'))
   const later = { 'node/3': { ...set['node/3'], state: 'leaving' } }
@@ -61,8 +61,8 @@ export function hostileCluster() {
     set: {
       cluster: { self: 1, reporter: 1 },
       'node/1': { ...node, documents: [{ name: MARKUP, version: 1, differences: [MARKUP] }] },
-      'keyspace/9': { name: MARKUP, shards: 1, replicas: 1, constraints: MARKUP },
-      'range/100': { keyspace: 9, shard: 0, voters: [1], leader: 1, violates: MARKUP, stuck: MARKUP },
+      [`keyspace/${MARKUP}`]: { constraints: MARKUP },
+      'range/100': { keyspace: MARKUP, shard: 0, voters: [1], leader: 1, violates: MARKUP, stuck: MARKUP },
       'operation/1': { title: MARKUP, kind: 'drain', state: 'running', nodes: [1], created: time, changed: time, waiting: MARKUP, total: 1, left: 1 },
       [`document/${MARKUP}`]: { latest: 1, stable: 1, previous: 0 },
     },

@@ -12,7 +12,7 @@ import { fileURLToPath } from 'node:url'
 import { promisify } from 'node:util'
 import { chromium } from 'playwright-core'
 
-const TIMEOUT = 300_000
+const TIMEOUT = Number(process.env.CONSOLE_TIMEOUT_MS ?? 300_000) // shorten it to debug a failure
 const bin = name => fileURLToPath(new URL(`../../../../bin/${name}`, import.meta.url))
 const env = { ...process.env, CAIRN_TOKEN: '', CAIRN_CERTS: '', CAIRN_HOST: '' }
 
@@ -69,6 +69,18 @@ export class Cluster {
     ).stdout.resume())
     await eventually(async () => assert.equal((await this.cairn('node', 'ls')).match(/ active /g)?.length, zones.length))
     await this.cairn('shard-group', 'create', 'orders', '--shards', `${shards}`, ...flags)
+  }
+
+  /** replicated waits until every range has three voters, and no shard has a copy on the given node. */
+  replicated(without) {
+    return eventually(async () => {
+      const { nodes, ranges } = await (await fetch(`http://${this.host}/api/v1/status?ranges=true`)).json()
+      const id = nodes.find(n => n.node.name === without).node.node_id
+      for (const { descriptor, replicas } of ranges) {
+        assert.ok(replicas.filter(r => r.role === 'REPLICA_ROLE_VOTER').length >= 3)
+        assert.ok(!descriptor.shard || replicas.every(r => r.node !== id))
+      }
+    })
   }
 
   /** store stores the next version of the document orders. */

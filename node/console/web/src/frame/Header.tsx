@@ -32,7 +32,7 @@ function search(text: string): [name: string, detail: string, path: string][] {
   const first = <T,>(all: T[], name: (item: T) => string) => all.filter(item => name(item).toLowerCase().includes(text)).slice(0, 5)
   return [
     ...first(nodes, n => `${n.name} n${n.id} ${n.address}`).map(n => [n.name, `node, ${n.state}`, nodePath(n.name)]),
-    ...[...first(shards, r => r.name), ...first(ranges, r => `${r.name} ${r.space.name}`)].map(r => [r.name, `${noun(r.kind)} of ${r.space.name}`, rangePath(r)]),
+    ...[...first(shards, r => r.name), ...first(ranges, r => `${r.name} ${r.keyspace}`)].map(r => [r.name, `${noun(r.kind)} of ${r.keyspace}`, rangePath(r)]),
     ...first(documents, d => d.name).map(d => [d.name, 'document', `configuration/${d.name}`]),
     ...first(operations, op => `operation ${op.id} ${named(op.title)}`).map(op => [`Operation ${op.id}`, named(op.title), `operations/${op.id}`]),
     ...first([...PAGES, 'what-if'], page => page).map(page => [capital(page), 'page', page]),

@@ -45,7 +45,7 @@ export function Events() {
   const at = all.findIndex(e => !isPast() || e.time <= moment())
   const first = Math.max(0, at - PAGE / 4)
   const shown = all.slice(first, first + (Number(param('rows')) || PAGE))
-  const headline = at < 0 ? 'No event is known for this time.' : `${isPast() ? clock(all[at].time) : `${elapsed(all[at].time)} ago`}, ${describe(all[at]).slice(0, 120)}`
+  const headline = at < 0 ? 'No event is known for this time.' : `The last event was ${isPast() ? `at ${clock(all[at].time)}` : `${elapsed(all[at].time)} ago`}. ${describe(all[at]).split(' (')[0].slice(0, 100)}`
   const toggle = (kind: string) => setParams({ hide: (hidden.includes(kind) ? hidden.filter(k => k !== kind) : [...hidden, kind]).join() })
   return (
     <Page title="Events" headline={headline} command="cairn events --since 1h">

@@ -22,8 +22,8 @@ function Details({ range }: { range: Range }) {
   return (
     <Page title={range.name} headline={`r${range.id} ${condition(range)}.`} command={`cairn ${range.kind === 'shards' ? 'shard' : 'range'} why ${range.name}`}>
       <Facts facts={{
-        [range.kind === 'shards' ? 'Group' : 'Keyspace']: range.space.name, 'From key': range.start, Epoch: range.epoch, Size: usage?.bytes && bytes(usage.bytes),
-        Load: usage && `${number(usage.rate)} requests/s`, Constraints: range.constraints ?? range.space.constraints ?? 'none',
+        [range.kind === 'shards' ? 'Group' : 'Keyspace']: range.keyspace, 'From key': range.start, Epoch: range.epoch, Size: usage?.bytes && bytes(usage.bytes),
+        Load: usage && `${number(usage.rate)} requests/s`, Constraints: range.constraints ?? state.timeline.get('keyspace', range.keyspace)?.constraints ?? 'none',
       }} />
       <div class="two lead">
         <div>
@@ -38,7 +38,7 @@ function Details({ range }: { range: Range }) {
         </div>
         <div>
           <IfStopped range={range} />
-          <Story about={e => e.range === range.id || (e.group === range.space.name && e.shard !== undefined && e.shard === range.shard)} />
+          <Story about={e => e.range === range.id || (e.group === range.keyspace && e.shard !== undefined && e.shard === range.shard)} />
         </div>
       </div>
     </Page>
@@ -63,7 +63,7 @@ function condition(r: Range) {
 
 function Copies({ range, explanation }: { range: Range; explanation?: Explanation }) {
   type Shards = { shards: { copies: { node_id: string; waiting: string; warnings: string[] }[] }[] }
-  const path = range.kind === 'shards' && !isPast() ? `shard-groups/${range.space.name}/shards?first=${range.shard}&limit=1` : ''
+  const path = range.kind === 'shards' && !isPast() ? `shard-groups/${range.keyspace}/shards?first=${range.shard}&limit=1` : ''
   const copies = useAnswer(async () => (path ? (await call<Shards>(path)).shards[0].copies : []), path, state.timeline.version).value
   return (
     <section>

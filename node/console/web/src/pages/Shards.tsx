@@ -41,7 +41,7 @@ export function Shards() {
     <th class="r x" aria-sort={sort === order ? 'descending' : undefined}><button onClick={() => setParams({ sort: sort === order ? '' : order })}>{text}</button></th>
   )
   return (
-    <Page title="Shards" headline={`${servedText(kind)}${but && '; ' + but}.`} command={shards ? `cairn shard ls ${(hits[0] ?? c.shards[0]).space.name}` : 'cairn range ls'}>
+    <Page title="Shards" headline={`${servedText(kind)}${but && '; ' + but}.`} command={shards ? `cairn shard ls ${(hits[0] ?? c.shards[0]).keyspace}` : 'cairn range ls'}>
       <div class="bar top">
         {c.shards.length > 0 && <Choice label="What to show" name="kind" options={{ shards: 'Shards', ranges: 'Metadata ranges' }} />}
         <Choice label="View" name="view" options={{ placement: 'Placement', heat: 'Load over time' }} />
@@ -74,7 +74,7 @@ function matcher(filter: string) {
     if (node) return r => (term === node.name ? r.voters.includes(node.id) : r.leader === node.id)
     if (term === 'moving') return r => r.learners !== undefined
     if (term === 'stuck') return r => r.stuck !== undefined
-    return r => r.name.includes(term) || r.space.name.includes(term)
+    return r => r.name.includes(term) || r.keyspace.includes(term)
   })
   return tests.length > 0 ? (range: Range) => tests.every(test => test(range)) : undefined
 }
@@ -94,7 +94,7 @@ function Line({ range }: { range: Range }) {
   const usage = usageOf(range)
   return (
     <tr>
-      <td><a href={href(rangePath(range))}><b>{range.name}</b></a> {range.kind === 'ranges' && <span class="soft long">{range.space.name} {range.start}</span>}</td>
+      <td><a href={href(rangePath(range))}><b>{range.name}</b></a> {range.kind === 'ranges' && <span class="soft long">{range.keyspace} {range.start}</span>}</td>
       <td class="copies">
         {[...range.voters, ...(range.learners ?? [])].map(id => <span><Mark kind={pileOf(range, cluster().node.get(id))} /><Linked text={`n${id}`} /></span>)}
       </td>

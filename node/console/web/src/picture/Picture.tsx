@@ -73,7 +73,7 @@ export function Picture({ rows, kind, tools, match, arriving }: Props) {
       <div class="heads" aria-hidden="true"><span /><span /><span>copies</span><span>leaders</span><span /></div>
       {[...Map.groupBy(rows.keys(), i => rows[i].zone)].map(([zone, members]) => (
         <div class="zone" key={zone}>
-          <p>{members.length > 2 ? zone : zone.split(' ').at(-1)}</p>
+          <p>{zone}</p>
           <div>
             {members.map(i => (
               <PictureRow key={rows[i].name} row={rows[i]} piles={piles[i]} grid={grid} stones={stones[i]} share={shares[i]} width={width}
@@ -104,7 +104,7 @@ function layOut({ rows, kind, match, arriving }: Props, lens: string, width: num
   return {
     piles, grid,
     stones: piles.map(own => stonesOf(own, grid.unit, dimmed, lens ? range => value(range) / top : undefined)),
-    shares: rows.map(row => fair.get(row.zone)! * row.nodes.filter(n => takesCopies(n, kind)).length),
+    shares: rows.map(row => fair.get(row.nodes[0].zone)! * row.nodes.filter(n => takesCopies(n, kind)).length),
   }
 }
 
@@ -168,7 +168,7 @@ function Tip({ stone: { range, pile }, grid, index, width }: { stone: Stone; gri
   const usage = usageOf(range)
   return (
     <p class="tip" role="status" style={{ left: `${Math.max(0, Math.min(x - 12, width - 260))}px`, top: `${y + grid.pitch + 6}px` }}>
-      {grid.unit > 1 && `Up to ${grid.unit} copies, such as `}<b>{range.name}</b>{range.kind === 'ranges' && ` of ${range.space.name}`}: {LEGEND[pile]}<br />
+      {grid.unit > 1 && `Up to ${grid.unit} copies, such as `}<b>{range.name}</b>{range.kind === 'ranges' && ` of ${range.keyspace}`}: {LEGEND[pile]}<br />
       {named(`${range.leader ? `led by n${range.leader}; ` : ''}copies on ${nodeList(range.voters)}`)}<br />
       {usage && `${usage.bytes ? bytes(usage.bytes) + ', ' : ''}${number(usage.rate)} requests/s`}
     </p>

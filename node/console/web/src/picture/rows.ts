@@ -32,8 +32,12 @@ export function racks(nodes: Node[]) {
   return all
 }
 
-export const nodeRows = (nodes: Node[]): Row[] =>
-  nodes.map(n => ({ name: n.name, detail: n.rack, href: href(nodePath(n.name)), zone: n.zone, nodes: [n], isRack: false }))
+function nodeRows(nodes: Node[]): Row[] {
+  const grouped = nodes.length >= 3 * new Set(nodes.map(n => n.zone)).size // otherwise a zone's name has no room beside its rows
+  return nodes.map(n => ({
+    name: n.name, detail: grouped ? n.rack : `${n.zone} ${n.rack}`.trim(), href: href(nodePath(n.name)), zone: grouped ? n.zone : '', nodes: [n], isRack: false,
+  }))
+}
 
 /** shownRows returns the rows of all nodes, or of those in the rack that the address names. */
 export function shownRows(): Row[] {
