@@ -129,7 +129,7 @@ bench-tls: build ## cost of TLS and roles for puts and gets, compared with etcd 
 	cd bench && go run ./cmd/tls -cairn ../bin/cairn -etcd ../bin/etcd
 
 .PHONY: bench-console
-bench-console: build ## cost of open console pages: idle CPU, and the p99 of writes with 50 of them (2 minutes)
+bench-console: build ## cost of open console pages: idle CPU, and the p99 of writes with 50 of them (90 seconds)
 	cd bench && go run ./cmd/console -cairn ../bin/cairn
 
 .PHONY: bench-idle

@@ -1,0 +1,222 @@
+package console
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"path/filepath"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/raftgroup"
+)
+
+// These tests cover what takes minutes or hours, on a simulated clock. The tests in web/test run the console on real nodes.
+
+// world is a cluster of one node that has no replica of Cairn's own ranges.
+type world struct {
+	reads, surveys atomic.Int64
+	failing        atomic.Bool  // reads fail
+	draining       atomic.Bool  // the node's record
+	events         atomic.Int64 // new in each survey
+}
+
+func (w *world) Range(context.Context, base.KeyspaceID, *pb.RangeRequest) (*pb.RangeResponse, error) {
+	if w.reads.Add(1); w.failing.Load() {
+		return nil, context.DeadlineExceeded
+	}
+	return &pb.RangeResponse{Kvs: []*mvccpb.KeyValue{}}, nil
+}
+
+func (w *world) Page(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, []byte, error) {
+	resp, err := w.Range(ctx, ks, req)
+	return resp, nil, err
+}
+
+func (*world) Where(ks base.KeyspaceID, _ []byte) router.Location {
+	return router.Location{Range: &metapb.RangeDescriptor{RangeId: 1, KeyspaceId: uint64(ks)}}
+}
+
+func (*world) State(base.RangeID) (raftgroup.StateChange, bool) {
+	return raftgroup.StateChange{}, false
+}
+func (*world) SupportEntries() []*clusterpb.SupportEntry { return nil }
+
+func (w *world) start(dir string) *Console {
+	c := New(Config{
+		Node: 1, Path: filepath.Join(dir, "console"), Router: w, Store: w, Logger: slog.New(slog.DiscardHandler),
+		UnixMicros: func() int64 { return time.Now().UnixMicro() }, Targets: func() *metapb.Targets { return nil },
+		Members: func() *clusterpb.ListNodesResponse {
+			return &clusterpb.ListNodesResponse{ToldBy: 1, Nodes: []*clusterpb.NodeInfo{{Record: &metapb.NodeRecord{NodeId: 1, State: metapb.NodeState_NODE_STATE_ACTIVE, Draining: w.draining.Load()}}}}
+		},
+		AskAll: func(context.Context, *clusterpb.NodeStatusRequest) map[uint64]*clusterpb.NodeStatusResponse {
+			w.surveys.Add(1)
+			events := &clusterpb.ListEventsResponse{}
+			for range w.events.Load() {
+				events.Events = append(events.Events, &eventpb.Event{})
+			}
+			return map[uint64]*clusterpb.NodeStatusResponse{1: {Events: events}}
+		},
+	})
+	c.Start()
+	return c
+}
+
+// watch keeps a page open for a while, and returns its frames.
+func watch(t *testing.T, c *Console, d time.Duration) (frames []frame) {
+	ctx, cancel := context.WithTimeout(t.Context(), d)
+	defer cancel()
+	req, out := httptest.NewRequestWithContext(ctx, http.MethodGet, "/", nil), httptest.NewRecorder()
+	req.Header.Set("Accept", "text/event-stream")
+	c.Stream(out, req, Viewer{})
+	for event := range strings.SplitSeq(out.Body.String(), "\n\n") {
+		if data, ok := strings.CutPrefix(event, "event: frame\ndata: "); ok {
+			frames = append(frames, frame{})
+			if err := json.Unmarshal([]byte(data), &frames[len(frames)-1]); err != nil {
+				t.Errorf("frame %s: %v", data, err)
+			}
+		}
+	}
+	return frames
+}
+
+// entryAt returns an entry of the view at a time, as JSON.
+func entryAt(frames []frame, at time.Time, key string) string {
+	v := frame{Set: map[string]json.RawMessage{}}
+	for _, f := range frames {
+		if f.Time <= at.UnixMilli() {
+			v.apply(encode(f))
+		}
+	}
+	return string(v.Set[key])
+}
+
+func TestOtherNodesAreAskedOnlyWhileAPageIsOpen(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &world{}
+		c := w.start(t.TempDir())
+		defer c.Stop()
+		calls := func(during func()) int64 {
+			before := w.reads.Load() + w.surveys.Load()
+			during()
+			return w.reads.Load() + w.surveys.Load() - before
+		}
+		if n := calls(func() { time.Sleep(time.Hour) }); n != 0 {
+			t.Errorf("before the first page: got %d calls, want 0", n)
+		}
+		one := calls(func() { watch(t, c, time.Minute) })
+		fifty := calls(func() {
+			var pages sync.WaitGroup
+			for range 50 {
+				pages.Go(func() { watch(t, c, time.Minute) })
+			}
+			pages.Wait()
+		})
+		if one == 0 || fifty > one*11/10 {
+			t.Errorf("got %d calls for one page and %d for 50, want the same number above 0", one, fifty)
+		}
+		time.Sleep(linger + time.Second)
+		if n := calls(func() { time.Sleep(time.Hour) }); n != 0 {
+			t.Errorf("after the last page: got %d calls, want 0", n)
+		}
+	})
+}
+
+func TestHistorySurvivesRestart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, dir := &world{}, t.TempDir()
+		c := w.start(dir)
+		time.Sleep(3 * time.Hour)
+		before := time.Now()
+		time.Sleep(time.Second)
+		w.draining.Store(true)
+		time.Sleep(idleInterval)
+		after := time.Now()
+		c.Stop()
+		time.Sleep(10 * time.Minute)
+		stopped := time.Now()
+		time.Sleep(time.Second)
+		c = w.start(dir)
+		defer c.Stop()
+		frames := watch(t, c, time.Second)
+		for at, want := range map[time.Time]string{
+			before.Add(-45 * time.Minute): "active", before: "active", after: "draining", stopped: "unknown", time.Now(): "draining",
+		} {
+			entry, got := entryAt(frames, at, "node/1"), "active"
+			if entry == "" {
+				got = "unknown"
+			} else if strings.Contains(entry, "draining") {
+				got = "draining"
+			}
+			if got != want {
+				t.Errorf("%s ago: the node is %s, want %s", time.Since(at), got, want)
+			}
+		}
+	})
+}
+
+func TestViewKeepsRecordsThatCannotBeRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &world{}
+		c := w.start(t.TempDir())
+		defer c.Stop()
+		time.AfterFunc(10*time.Second, func() { w.failing.Store(true) })
+		frames := watch(t, c, time.Minute)
+		if cluster := entryAt(frames, time.Now(), "cluster"); !strings.Contains(cluster, "staleSince") || entryAt(frames, time.Now(), "range/1") == "" {
+			t.Errorf("got the frames %s, want range 1 in a view that is marked as stale", encode(frames))
+		}
+	})
+}
+
+func TestFloodOfEventsIsCounted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &world{}
+		w.events.Store(100_000)
+		c := w.start(t.TempDir())
+		defer c.Stop()
+		frames := watch(t, c, sampleInterval/2)
+		if f := frames[len(frames)-1]; len(f.Events) != maxEvents || f.Omitted != 100_000-maxEvents {
+			t.Errorf("got %d events and %d omitted, want %d and the rest of 100,000", len(f.Events), f.Omitted, maxEvents)
+		}
+	})
+}
+
+func TestHistoryIsBounded(t *testing.T) {
+	for name, c := range map[string]struct {
+		step       time.Duration
+		size, want int
+	}{
+		"by time": {historySpan / 4, 1, 5},
+		"by size": {time.Second, historyBytes * 2 / 5, 2},
+	} {
+		h := newHistory()
+		padding := strings.Repeat(" ", c.size)
+		for i := range c.want + 2 {
+			at := int64(i+1) * c.step.Milliseconds()
+			h.add(encodedFrame{at, fmt.Appendf(nil, `{"time":%d,"set":{"%d":1,"%d":null}}%s`, at, i, i-1, padding)})
+		}
+		start, next := h.start()
+		frames, _, _ := h.since(next)
+		if got := string(encode(start.Set)); len(frames) != c.want || got != `{"1":1}` {
+			t.Errorf(`%s: got %d frames after the view %s, want %d after {"1":1}`, name, len(frames), got, c.want)
+		}
+		if _, _, ok := h.since(0); ok {
+			t.Errorf("%s: a page continues at a frame that is no longer kept", name)
+		}
+	}
+}
