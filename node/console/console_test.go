@@ -153,6 +153,7 @@ func TestHistorySurvivesRestart(t *testing.T) {
 		time.Sleep(time.Second)
 		c = w.start(dir)
 		defer c.Stop()
+		synctest.Wait() // for the history; an earlier page would have to connect again
 		frames := watch(t, c, time.Second)
 		for at, want := range map[time.Time]string{
 			before.Add(-45 * time.Minute): "active", before: "active", after: "draining", stopped: "unknown", time.Now(): "draining",
