@@ -55,6 +55,11 @@ test-console: ## check that node/console/dist is up to date, and test the consol
 	$(MAKE) $(WEB)/node_modules build shardkv; \
 	cd $(WEB); npx tsc; node build.js --check; node --test-reporter=spec test/console.test.js
 
+.PHONY: test-monitoring
+test-monitoring: ## test the dashboard and the alerts with a real Prometheus that scrapes real nodes (needs prometheus and promtool)
+	@if ! type prometheus promtool >/dev/null 2>&1; then echo "SKIPPED test-monitoring: install the package prometheus"; exit 0; fi; \
+	go test -count=1 -v ./node/e2e -run TestMonitoring -monitoring
+
 # Without node/e2e, which tests the released binary, and the core, the simulator and the checks of the source, which start no goroutines.
 SHELL_PACKAGES = $$(go list ./... | grep -vE '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys|linearizability/(sim|workloads|models|checkers|mutants)|linearizability)$$')
 

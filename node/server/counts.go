@@ -29,6 +29,8 @@ type methodCounts struct {
 	ended   [codes.Unauthenticated + 1]atomic.Uint64
 	took    *histogram.Histogram // nil for streams, whose duration depends on the client
 	slow    slowCalls
+
+	tracedAt atomic.Int64 // Unix second of the last call that was traced without a header
 }
 
 // activeCall is a running call.
