@@ -53,7 +53,7 @@ test-console: ## check that node/console/dist is up to date, and test the consol
 	@if ! command -v npm >/dev/null || [ ! -x "$${CHROMIUM:-/usr/bin/chromium}" ]; then \
 		echo "SKIPPED test-console: requires npm, and Chromium at /usr/bin/chromium or \$$CHROMIUM"; exit 0; fi; \
 	$(MAKE) $(WEB)/node_modules build shardkv; \
-	cd $(WEB); npx tsc; node build.js --check; node --test-reporter=spec test/console.test.js
+	cd $(WEB); npx tsc; node build.js --check; node --test --test-concurrency=2 --test-reporter=spec test/*.test.js
 
 .PHONY: test-monitoring
 test-monitoring: ## test the dashboard and the alerts with a real Prometheus that scrapes real nodes (needs prometheus and promtool)

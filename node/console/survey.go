@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -47,12 +48,25 @@ func (c *Console) takeSurvey(ctx context.Context, q question) *survey {
 	defer cancel()
 	for _, id := range q.misplaced {
 		if x, _, err := c.cfg.Explain(ctx, base.RangeID(id), 0); err == nil {
-			if s.stuck[id] = ""; x.Stuck {
-				s.stuck[id] = x.Reason
-			}
+			s.stuck[id] = whyStuck(x)
 		}
 	}
 	return s
+}
+
+// whyStuck returns the planner's reason, and the constraint if that has excluded the last node. It is empty unless the range is stuck.
+func whyStuck(x *metapb.Explanation) string {
+	if !x.Stuck {
+		return ""
+	}
+	for _, rule := range slices.Backward(x.Sieve) {
+		if len(rule.Excluded) > 0 && rule.Constraint != "" {
+			return x.Reason + "; no free node " + rule.Text
+		} else if len(rule.Excluded) > 0 {
+			break
+		}
+	}
+	return x.Reason
 }
 
 func (s *survey) mergeReplicas() {

@@ -1,8 +1,9 @@
 // Calls of the REST API. Its JSON has the field names of the .proto files, and 64-bit integers as strings.
-import { useEffect, useState } from 'preact/hooks'
+import { useEffect, useRef, useState } from 'preact/hooks'
 import { sentence } from './format'
 
 const TIMEOUT = 30_000
+const FIRST_PAUSE = 2_000
 
 export interface Explanation {
   decision: string
@@ -12,7 +13,6 @@ export interface Explanation {
   stuck: boolean
   from_node: string
   sieve: { name: string; text: string; excluded: string[]; constraint: string }[]
-  candidates: { node_id: string; in_favour: string[]; against: string[] }[]
 }
 
 export interface Forecast {
@@ -22,6 +22,11 @@ export interface Forecast {
   bytes: string
   incomplete: boolean
   explanation: Explanation
+}
+
+export interface Safety {
+  safe: boolean
+  findings: { what: string; next: string }[]
 }
 
 /** call throws an Error with the node's message and next step. Without a body it is a GET. */
@@ -41,21 +46,22 @@ export interface Answer<T> {
 }
 
 /**
- * useAnswer asks a question, again whenever `subject` or `refresh` changes, and after a failure. It keeps the last answer about the same subject
- * until the next one arrives, so that the page does not flicker.
+ * useAnswer asks a question about a subject, and again whenever `refresh` changes. The cluster may learn of a change later than this page, so it also
+ * repeats such a question, or one that has failed, at doubling intervals. Only one call is under way at a time, and the last answer stays until the next.
  */
 export function useAnswer<T>(ask: () => Promise<T>, subject: string, refresh?: unknown): Answer<T> {
   const [answer, setAnswer] = useState<Answer<T> & { subject?: string }>({})
+  const calls = useRef(Promise.resolve())
   useEffect(() => {
     let current = true
-    const attempt = () => current && ask().then(
-      value => current && setAnswer({ value, subject }),
-      (error: Error) => {
-        if (current) setAnswer({ error: error.message, subject })
-        setTimeout(attempt, 3000)
-      },
-    )
-    attempt()
+    const attempt = async (pause: number) => {
+      if (!current) return
+      const next: Answer<T> = await ask().then(value => ({ value }), (error: Error) => ({ error: error.message }))
+      setAnswer({ ...next, subject })
+      if (next.error || refresh !== undefined) setTimeout(() => enqueue(2 * pause), pause)
+    }
+    const enqueue = (pause: number) => (calls.current = calls.current.then(() => attempt(pause)))
+    enqueue(FIRST_PAUSE)
     return () => void (current = false)
   }, [subject, refresh])
   return answer.subject === subject ? answer : {}

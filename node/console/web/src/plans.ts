@@ -1,5 +1,5 @@
 // The changes that the console offers. Each is one call of the REST API, and one command.
-import { call } from './api'
+import { call, type Safety } from './api'
 import type { Node, Operation, Range } from './cluster'
 import { quote } from './format'
 import type { Plan } from './parts/Action'
@@ -23,6 +23,16 @@ export const uncordon = (node: Node): Plan => ({
   label: 'Uncordon', question: `Uncordon n${node.id}?`, confirm: 'Uncordon it', command: `cairn node uncordon ${quote(node.name)}`,
   text: 'It may lead, and get new copies, again.',
   run: change(`nodes/${node.id}`, 'NODE_CHANGE_UNCORDON'),
+})
+
+export const hold = (node: Node): Plan => ({
+  label: 'Wait 1 h for it', question: `Wait an hour for n${node.id}?`, confirm: 'Wait for it', command: `cairn node safe-to-stop ${quote(node.name)} --hold 1h`,
+  text: 'Its copies are not rebuilt before then, so no other node should be stopped. This takes 10 s.',
+  async run(dryRun) {
+    const { safe, findings } = await call<Safety>('nodes/safe-to-stop', { node_ids: [node.id], hold_micros: dryRun ? 0 : 3600e6 })
+    if (!safe) throw new Error(`The cluster cannot do without it: ${findings[0].what}.`)
+    return []
+  },
 })
 
 export const pause = (op: Operation): Plan => ({

@@ -2,10 +2,12 @@
 import type { ComponentChildren } from 'preact'
 import { cluster, held, loadOf, noun, type Node, type Range } from './cluster'
 import { clock, count, number, sentence, sum } from './format'
+import { Action } from './parts/Action'
 import { Command } from './parts/common'
 import type { MarkKind } from './parts/Mark'
 import { elapsed, isOrAre, nodeList, nodePath, rangePath, verb } from './parts/text'
 import { racks } from './picture/rows'
+import { hold } from './plans'
 import { href, moment } from './state'
 
 export interface Problem {
@@ -18,6 +20,7 @@ export interface Problem {
 
 const link = (path: string, text: string, params?: Record<string, string>) => <a class="go" href={href(path, params)}>{text}</a>
 const evidence = (node: Node) => link(nodePath(node.name), 'Show the evidence')
+const holdOf = (node: Node) => cluster().operations.find(op => op.active && op.kind === 'hold' && op.nodes?.includes(node.id))
 const copiesOn = (nodes: Node[]) => sum(nodes, n => held(n.piles.shards) + held(n.piles.ranges))
 
 /** subject names ranges of one kind, for the start of a sentence. */
@@ -65,6 +68,8 @@ export function outlook(nodes: Node[]) {
   const copies = copiesOn(nodes)
   const failsAt = (nodes[0].since ?? 0) + (cluster().info?.failedAfter ?? 0)
   if (copies === 0) return 'No copy is left there. Start it again, or remove it for good with cairn node rm.'
+  const waiting = holdOf(nodes[0])
+  if (waiting) return `Nothing is rebuilt before ${clock(waiting.until!)}, because of operation ${waiting.id}.`
   if (nodes[0].state === 'failed') return `Cairn rebuilds its copies on other nodes where it can; ${number(copies)} ${isOrAre(copies)} left.`
   return failsAt > moment() ? `Unless it is back by ${clock(failsAt)}, Cairn rebuilds its ${count(copies, 'copy', 'copies')} on other nodes.` : ''
 }
@@ -84,7 +89,7 @@ function downNodes(): Problem[] {
       mark: n.state === 'failed' ? 'dead' : 'cut',
       title: n.state === 'failed' ? `n${n.id} failed ${elapsed(n.since)} ago` : `n${n.id} ${verb('has')} not been heard for ${elapsed(n.since)}`,
       text: outlook([n]),
-      actions: evidence(n),
+      actions: <>{n.state === 'suspect' && !holdOf(n) && <Action plan={hold(n)} />}{evidence(n)}</>,
     }))
   })
 }

@@ -117,6 +117,7 @@ export function start(redraw: () => void) {
     })
   }
   addEventListener('hashchange', readAddress)
+  addEventListener('resize', changed)
   document.addEventListener('visibilitychange', changed)
   setInterval(() => document.hidden || changed(), 1000)
   readAddress()

@@ -2,7 +2,6 @@
 import axe from 'axe-core'
 import assert from 'node:assert/strict'
 import { execFile, spawn } from 'node:child_process'
-import { randomInt } from 'node:crypto'
 import { once } from 'node:events'
 import fs from 'node:fs'
 import os from 'node:os'
@@ -30,7 +29,7 @@ export async function eventually(attempt) {
 /** Cluster runs processes on loopback addresses of its own, so that it competes for no port. */
 export class Cluster {
   dir = fs.mkdtempSync(path.join(os.tmpdir(), 'cairn-console-'))
-  network = `127.${randomInt(100, 250)}.${randomInt(250)}`
+  network = `127.${100 + ((process.pid >> 8) % 128)}.${process.pid % 256}` // each file of tests is a process, with one cluster
   processes = new Map()
   host = this.address(1)
 
@@ -52,7 +51,9 @@ export class Cluster {
 
   /** cairn repeats a command until it succeeds, because a young or busy cluster refuses some. It returns the output. */
   cairn(...args) {
-    return eventually(async () => (await promisify(execFile)(bin('cairn'), [...args, '--host', this.host], { env })).stdout)
+    const run = () => promisify(execFile)(bin('cairn'), [...args, '--host', this.host], { env })
+    const done = error => (/already|exists/.test(error.stderr) ? error : Promise.reject(error)) // by an attempt that has timed out
+    return eventually(async () => (await run().catch(done)).stdout)
   }
 
   async stop() {
@@ -121,16 +122,17 @@ export const headline = (page, text) => page.locator('h1', { hasText: text }).wa
 export const shows = (page, text) => page.getByText(text).first().waitFor()
 export const go = (page, path) => page.evaluate(hash => void (location.hash = hash), `#/${path}`)
 
-/** act makes a change as an operator would, and tries again if the cluster is not ready for it. done appears when it has worked. */
+/** act makes a change as an operator would, until `done` appears. A busy cluster may refuse the change, or take it back. */
 export function act(page, label, confirm, done) {
   const soon = { timeout: 20_000 }
   return eventually(async () => {
     if (await page.locator('dialog').count()) await page.keyboard.press('Escape')
-    if (await done.count()) return // an earlier attempt has worked after all
+    if (await done.count()) return
     await page.getByRole('button', { name: label, exact: true }).click(soon)
     await page.getByRole('dialog').getByRole('button', { name: confirm, exact: true }).click(soon)
     await page.locator('dialog').waitFor({ state: 'detached', ...soon })
-  }).then(() => done.waitFor())
+    await done.waitFor(soon)
+  })
 }
 
 /** accessible checks the page with axe: the rules of WCAG 2.1 AA, and its best practices. */

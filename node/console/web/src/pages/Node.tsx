@@ -1,5 +1,5 @@
 import { useMemo } from 'preact/hooks'
-import { call, useAnswer } from '../api'
+import { call, useAnswer, type Safety } from '../api'
 import { cluster, isLeaving, loadOf, mainKind, type Node } from '../cluster'
 import { median, millis, quote, sentence } from '../format'
 import { Action } from '../parts/Action'
@@ -27,7 +27,7 @@ export function NodePage({ name }: { name: string }) {
     <Page title={`n${node.id}`} headline={`n${node.id} ${condition(node)}.`} command="cairn node ls">
       <Facts facts={{ Id: `n${node.id}`, Location: node.locality?.join(', '), Address: node.address, Version: node.version, Attributes: node.attributes?.join(', ') }} />
       {node.down && <Verdict mark="cut" text={`${sentence(loadOf(node)?.evidence ?? 'this node does not hear it')} ${outlook([node])}`} />}
-      {active.length > 0 && <ul class="items">{active.map(op => <Progress key={op.id} op={op} />)}</ul>}
+      {active.length > 0 && <section><h2>Under way</h2><ul class="items">{active.map(op => <Progress key={op.id} op={op} />)}</ul></section>}
       <Measures node={node} />
       <Picture rows={neighbours([node.id])} kind={mainKind()} />
       <div class="two">
@@ -87,7 +87,6 @@ function Measures({ node }: { node: Node }) {
 }
 
 function SafeToStop({ node }: { node: Node }) {
-  type Safety = { safe: boolean; findings: { range_id: string; what: string; next: string }[] }
   const answer = useAnswer(() => call<Safety>('nodes/safe-to-stop', { node_ids: [node.id] }), `${node.id}`, state.timeline.version)
   return (
     <section>

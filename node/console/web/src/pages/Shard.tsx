@@ -1,5 +1,5 @@
 import { call, useAnswer, type Explanation } from '../api'
-import { cluster, isLeaving, nodeName, pileOf, usageOf, type Range } from '../cluster'
+import { cluster, isLeaving, nodeName, pileOf, usageOf, type Node, type Range } from '../cluster'
 import { bytes, number, sentence } from '../format'
 import { Facts, Missing, Page, Pending, Verdict } from '../parts/common'
 import { Mark } from '../parts/Mark'
@@ -23,7 +23,7 @@ function Details({ range }: { range: Range }) {
     <Page title={range.name} headline={`r${range.id} ${condition(range)}.`} command={`cairn ${range.kind === 'shards' ? 'shard' : 'range'} why ${range.name}`}>
       <Facts facts={{
         [range.kind === 'shards' ? 'Group' : 'Keyspace']: range.keyspace, 'From key': range.start, Epoch: range.epoch, Size: usage?.bytes && bytes(usage.bytes),
-        Load: usage && `${number(usage.rate)} requests/s`, Constraints: range.constraints ?? state.timeline.get('keyspace', range.keyspace)?.constraints ?? 'none',
+        Load: usage && `${number(usage.rate)} requests/s`, Constraints: constraintsOf(range) ?? 'none',
       }} />
       <div class="two lead">
         <div>
@@ -61,6 +61,17 @@ function condition(r: Range) {
   return `${served}, and ${verb('is')} ${r.paused ? 'paused' : 'where it should be'}`
 }
 
+const constraintsOf = (range: Range) => range.constraints ?? state.timeline.get('keyspace', range.keyspace)?.constraints
+
+/** hereBecause returns the strongest of the planner's goals that a copy serves. */
+function hereBecause(range: Range, node: Node) {
+  const has = (constraint: string) => [...(node.locality ?? []), ...(node.attributes ?? [])].includes(constraint.slice(1).replace(/:\d+$/, ''))
+  const met = constraintsOf(range)?.split(',').find(c => c[0] !== '-' && has(c))
+  if (met) return `its node meets ${met}`
+  const alone = node.zone && range.voters.every(id => id === node.id || cluster().node.get(id)?.zone !== node.zone)
+  return alone ? `it is the only copy in ${node.zone}` : 'it takes its share of the copies'
+}
+
 function Copies({ range, explanation }: { range: Range; explanation?: Explanation }) {
   type Shards = { shards: { copies: { node_id: string; waiting: string; warnings: string[] }[] }[] }
   const path = range.kind === 'shards' && !isPast() ? `shard-groups/${range.keyspace}/shards?first=${range.shard}&limit=1` : ''
@@ -69,14 +80,13 @@ function Copies({ range, explanation }: { range: Range; explanation?: Explanatio
     <section>
       <h2 class="sr">Copies</h2>
       <table class="own">
-        <thead><tr><th>Copy on</th><th>Role</th><th>What the planner and the database say</th></tr></thead>
+        <thead><tr><th>Copy on</th><th>Role</th><th>Here because</th></tr></thead>
         <tbody>
           {[...range.voters, ...(range.learners ?? [])].map(id => {
             const node = cluster().node.get(id)
             const chosen = explanation?.from_node === `${id}`
-            const rating = explanation?.candidates.find(c => c.node_id === `${id}`)
             const copy = copies?.find(c => c.node_id === `${id}`)
-            const remarks = [copy?.waiting, copy?.warnings, rating?.against, rating?.in_favour].flat().filter(Boolean)
+            const remarks = [node && hereBecause(range, node), copy?.waiting, copy?.warnings].flat().filter(Boolean)
             return (
               <tr key={id} class={chosen ? 'on' : ''}>
                 <td>

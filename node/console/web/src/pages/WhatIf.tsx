@@ -56,7 +56,7 @@ function Consequences({ forecast }: { forecast: Forecast }) {
   return (
     <>
       {moves > 0 && <Verdict mark="in" text={`The planner would rebuild ${forecast.incomplete ? 'at least ' : ''}${count(moves, 'copy', 'copies')} (${bytes(Number(forecast.bytes))}) on other nodes.`} />}
-      {blocked > 0 && example && <Verdict mark="stuck" text={sentence(`${count(blocked, 'shard or range', 'shards and ranges')} could not be repaired, such as r${example.range_id}: ${example.blocked}`)} />}
+      {blocked > 0 && example && <Verdict mark="stuck" text={sentence(`r${example.range_id}${blocked > 1 ? ` and ${blocked - 1} more` : ''} could not be repaired: ${example.blocked}`)} />}
       {moves + blocked === 0 && <Verdict mark="copy" text="The planner would move no copy." />}
     </>
   )

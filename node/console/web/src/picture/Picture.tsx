@@ -30,11 +30,7 @@ export function Picture({ rows, kind, tools, match, arriving }: Props) {
   const section = useRef<HTMLElement>(null)
   const [width, setWidth] = useState(600)
   const [cursor, setCursor] = useState<Cursor>()
-  useLayoutEffect(() => {
-    const observer = new ResizeObserver(() => setWidth(section.current?.querySelector('canvas')?.clientWidth || 600))
-    observer.observe(section.current!)
-    return () => observer.disconnect()
-  }, [rows[0]?.isRack])
+  useLayoutEffect(() => setWidth(section.current!.querySelector('canvas')?.clientWidth || width))
 
   const lens = param('lens') === 'load' || param('lens') === 'size' ? param('lens') : ''
   const { piles, grid, stones, shares } = useMemo(

@@ -28,9 +28,9 @@ export function gridFor(rows: Piles[], width: number): Grid {
   const most = Math.max(1, ...rows.map(piles => sum([...PILES], pile => piles[pile].length)))
   const unit = UNITS.find(u => most / u <= MOST_STONES) ?? UNITS.at(-1)!
   const stones = Math.max(1, ...rows.map(piles => sum([...PILES], pile => stonesIn(piles, pile, unit)))) + 2 // room for the fair share
-  if (stones * 14 <= width) return { unit, lines: 1, pitch: Math.min(20, Math.floor(width / stones)) }
+  if (stones * 11 <= width) return { unit, lines: 1, pitch: Math.min(20, Math.floor(width / stones)) }
   for (let lines = 2; ; lines++) {
-    const pitch = Math.min(11, Math.floor(width / Math.ceil(stones / lines)))
+    const pitch = Math.min(unit > 1 ? 11 : 13, Math.floor(width / Math.ceil(stones / lines)))
     if (pitch >= 6 || lines === 8) return { unit, lines, pitch: Math.max(3, pitch) }
   }
 }

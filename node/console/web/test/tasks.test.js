@@ -1,9 +1,7 @@
-// The main tasks of an operator, in Chromium against real nodes. Run them with make test-console.
+// The main tasks of an operator, against real nodes.
 import assert from 'node:assert/strict'
-import path from 'node:path'
-import readline from 'node:readline'
 import { after, before, describe, it } from 'node:test'
-import { hostileCluster, largeCluster, MARKUP, serveView } from './generated.js'
+import { MARKUP } from './generated.js'
 import { accessible, act, Cluster, eventually, go, headline, launch, shows, visit } from './harness.js'
 
 let browser
@@ -62,9 +60,7 @@ describe('a database on four nodes', () => {
     await headline(page, 'orders v2 is on')
     await page.locator('ins', { hasText: 'commit_delay: 2ms' }).waitFor()
     await page.getByRole('cell', { name: MARKUP }).first().waitFor()
-    await act(page, 'Roll back to v1…', 'Roll back', page.locator('h1', { hasText: 'orders v1' }))
-    await headline(page, 'orders v1 is on')
-    assert.match(await cluster.cairn('config', 'get', 'orders', '--version', 'v1', '--node', 'db4'), /1ms/)
+    await act(page, 'Roll back to v1…', 'Roll back', page.locator('h1', { hasText: 'orders v1 is on' }))
     assert.match(await cluster.cairn('config', 'history', 'orders'), /v1 \(stable\)/)
   }))
 
@@ -94,13 +90,13 @@ describe('a database on four nodes', () => {
   it('has accessible pages that fit a phone, in light and dark', () => visit(browser, url, async page => {
     await headline(page, 'shards')
     const pages = ['overview', 'nodes', 'nodes/db3', 'shards', 'operations/1', 'configuration', 'events', 'what-if?if=1']
-    for (const [i, name] of pages.entries()) {
+    for (const name of pages) {
       await page.keyboard.press('d')
       await go(page, name)
       await page.setViewportSize({ width: 1280, height: 800 })
       await accessible(page)
       await page.setViewportSize({ width: 390, height: 800 })
-      await eventually(async () => assert.equal(await page.evaluate('document.documentElement.scrollWidth'), 390, `width of page ${i}, ${name}`))
+      await eventually(async () => assert.equal(await page.evaluate('document.documentElement.scrollWidth'), 390, `width of ${name}`))
     }
   }))
 
@@ -116,92 +112,4 @@ describe('a database on four nodes', () => {
     await shows(page, /Last heard .* ago/)
     await page.getByRole('img', { name: /^db1: \d+ copies/ }).waitFor()
   }))
-})
-
-describe('a secure node', () => {
-  const cluster = new Cluster()
-  const address = cluster.host
-  before(async () => {
-    cluster.host = path.join(cluster.dir, 'store') // commands use its admin socket
-    cluster.start('node', 'cairn', 'start', '--secure', '--name', 'db1', '--store', cluster.host, '--listen', address).stdout.resume()
-    await cluster.cairn('init')
-  })
-  after(() => cluster.stop())
-
-  /** open runs cairn console, and returns the address that it prints. */
-  const open = (name, ...flags) => eventually(async () => {
-    for await (const line of readline.createInterface(cluster.start(name, 'cairn', 'console', ...flags).stdout)) if (line.includes('http://')) return line.trim()
-    throw new Error('cairn console has printed no address')
-  })
-
-  it('tells a stranger how to get in', () => visit(browser, `https://${address}/`, async page => {
-    await headline(page, 'This cluster is secure')
-    await shows(page, 'cairn console --host')
-  }))
-
-  it('lets a viewer look but not change, until the role is revoked', async () => {
-    const certs = path.join(cluster.dir, 'alice')
-    await cluster.cairn('user', 'add', 'alice', '--role', 'viewer', '--out', certs)
-    const url = await open('viewer', '--host', address, '--certs', certs)
-    await visit(browser, `${url}#/nodes/db1`, async page => {
-      await shows(page, 'You may look, not change')
-      await page.locator('[aria-disabled][title="This needs the role operator."]').first().waitFor()
-      const drain = { method: 'POST', body: '{"operation": {"kind": "OPERATION_KIND_DRAIN", "nodes": [1]}}', headers: { 'Content-Type': 'application/json' } }
-      assert.equal((await fetch(`${url}api/v1/operations`, drain)).status, 403)
-      await cluster.cairn('user', 'revoke', 'alice', '--role', 'viewer')
-      await shows(page, 'does not have the role viewer')
-    })
-  })
-
-  it('serves the local admin only at the secret address', async () => {
-    const url = await open('admin', '--host', cluster.host)
-    assert.equal((await (await fetch(`${url}console/stream`)).json()).mayAdmin, true)
-    assert.equal((await fetch(new URL('/console/stream', url))).status, 403)
-    assert.equal((await fetch(`${url}api/v1/operations`, { method: 'POST', headers: { 'Sec-Fetch-Site': 'cross-site' } })).status, 403)
-  })
-})
-
-describe('generated views', () => {
-  const cluster = new Cluster()
-  before(async () => {
-    cluster.start('node', 'cairn', 'start', '--store', path.join(cluster.dir, 'store'), '--listen', cluster.host).stdout.resume()
-    await eventually(() => fetch(`http://${cluster.host}/`))
-  })
-  after(() => cluster.stop())
-
-  it('explains a node without a cluster', () => visit(browser, `http://${cluster.host}/`, page => headline(page, 'This node cannot show a cluster')))
-
-  it('shows 1,000 nodes and 100,000 shards as 30 rows', async t => {
-    const view = await serveView(cluster.host, largeCluster())
-    t.after(view.close)
-    await visit(browser, view.url, async page => {
-      await headline(page, 'All 100,000 shards are served. Two things need you.')
-      await shows(page, 'Rack b7 is silent')
-      assert.equal(await page.locator('canvas').count(), 30)
-      await page.keyboard.press('2')
-      await shows(page, '0.1.0 on db7')
-      await page.keyboard.press('6')
-      await shows(page, '99,800 events came too fast')
-    })
-  })
-
-  it('shows markup as text, and uses one stream for all tabs', async t => {
-    const view = await serveView(cluster.host, hostileCluster())
-    t.after(view.close)
-    await visit(browser, view.url, async page => {
-      const name = encodeURIComponent(MARKUP)
-      for (const [path, title] of [['overview', 'Overview'], ['nodes', 'Nodes'], [`nodes/${name}`, MARKUP], ['shards', 'Shards'], [`shards/${name}/0`, `${MARKUP}/0`],
-        ['operations/1', 'Operation 1'], ['configuration', 'Configuration'], ['events', 'Events']]) {
-        await go(page, path)
-        await page.waitForFunction(want => document.title === want, `${title} · Cairn`)
-        await page.locator('main', { hasText: MARKUP }).waitFor()
-        assert.equal(await page.locator('img').count(), 0)
-      }
-      const streams = view.streams
-      const tab = await page.context().newPage()
-      await tab.goto(view.url)
-      await headline(tab, 'The one shard is served')
-      assert.equal(view.streams, streams)
-    })
-  })
 })

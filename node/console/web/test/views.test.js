@@ -1,0 +1,55 @@
+// Views that are very large, or hostile.
+import assert from 'node:assert/strict'
+import path from 'node:path'
+import { after, before, describe, it } from 'node:test'
+import { hostileCluster, largeCluster, MARKUP, serveView } from './generated.js'
+import { Cluster, eventually, go, headline, launch, shows, visit } from './harness.js'
+
+let browser
+before(async () => void (browser = await launch()))
+after(() => browser.close())
+
+describe('generated views', () => {
+  const cluster = new Cluster()
+  before(async () => {
+    cluster.start('node', 'cairn', 'start', '--store', path.join(cluster.dir, 'store'), '--listen', cluster.host).stdout.resume()
+    await eventually(() => fetch(`http://${cluster.host}/`))
+  })
+  after(() => cluster.stop())
+
+  it('explains a node without a cluster', () => visit(browser, `http://${cluster.host}/`, page => headline(page, 'This node cannot show a cluster')))
+
+  it('shows 1,000 nodes and 100,000 shards as 30 rows', async t => {
+    const view = await serveView(cluster.host, largeCluster())
+    t.after(view.close)
+    await visit(browser, view.url, async page => {
+      await headline(page, 'All 100,000 shards are served. Two things need you.')
+      await shows(page, 'Rack b7 is silent')
+      assert.equal(await page.locator('canvas').count(), 30)
+      await page.keyboard.press('2')
+      await shows(page, '0.1.0 on db7')
+      await page.keyboard.press('6')
+      await shows(page, '99,800 events came too fast')
+    })
+  })
+
+  it('shows markup as text, and uses one stream for all tabs', async t => {
+    const view = await serveView(cluster.host, hostileCluster())
+    t.after(view.close)
+    await visit(browser, view.url, async page => {
+      const name = encodeURIComponent(MARKUP)
+      for (const [path, title] of [['overview', 'Overview'], ['nodes', 'Nodes'], [`nodes/${name}`, MARKUP], ['shards', 'Shards'], [`shards/${name}/0`, `${MARKUP}/0`],
+        ['operations/1', 'Operation 1'], ['configuration', 'Configuration'], ['events', 'Events']]) {
+        await go(page, path)
+        await page.waitForFunction(want => document.title === want, `${title} · Cairn`)
+        await page.locator('main', { hasText: MARKUP }).waitFor()
+        assert.equal(await page.locator('img').count(), 0)
+      }
+      const streams = view.streams
+      const tab = await page.context().newPage()
+      await tab.goto(view.url)
+      await headline(tab, 'The one shard is served')
+      assert.equal(view.streams, streams)
+    })
+  })
+})
