@@ -1,0 +1,127 @@
+package console
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+
+	"github.com/cairndb/cairn/allocator"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/policy"
+)
+
+// keyspace is what the entries of a keyspace's ranges need.
+type keyspace struct {
+	name        string
+	constraints []*metapb.Constraint
+	ofShards    map[uint64][]*metapb.Constraint // by range; they replace the others
+}
+
+// addKeyspaces adds the keyspaces, and returns them by id.
+func (s *sample) addKeyspaces(r *records) map[uint64]keyspace {
+	all := map[uint64]keyspace{}
+	add := func(id base.KeyspaceID, name string, shards uint32) {
+		stored := policy.Of(r.policies, id)
+		// Without the name of the group, which would add a constraint for its agent.
+		p := policy.Keyspace(id, &metapb.PolicyRecord{Placement: stored.GetPlacement()}, policy.Of(r.policies, 0)).Placement
+		k := keyspace{name: name, constraints: p.Constraints, ofShards: map[uint64][]*metapb.Constraint{}}
+		for _, own := range stored.GetShards() {
+			k.ofShards[own.RangeId] = own.Placement.GetConstraints()
+		}
+		all[uint64(id)], s.mostShards = k, max(s.mostShards, shards)
+		s.view["keyspace/"+name] = keyspaceEntry{Constraints: formatConstraints(p.Constraints)}
+	}
+	for id := base.KeyspaceRoot; id <= base.KeyspaceDefault; id++ {
+		add(id, id.String(), 0)
+	}
+	for _, k := range r.keyspaces {
+		add(base.KeyspaceID(k.KeyspaceId), k.Name, k.ShardGroup.GetShards())
+	}
+	return all
+}
+
+// addRanges adds keyspaces and their ranges. The usage of ranges is renewed if measure is set.
+func (s *sample) addRanges(r *records, measure bool) {
+	keyspaces := s.addKeyspaces(r)
+	for _, d := range r.ranges {
+		k, ok := keyspaces[d.KeyspaceId]
+		if !ok {
+			continue // its keyspace was dropped
+		}
+		e := s.describeRange(d, k)
+		if s.misplaced(&e) {
+			s.toExplain = append(s.toExplain, d.RangeId)
+			before, _ := s.previous[key("range", d.RangeId)].(rangeEntry)
+			if reason, explained := s.survey.stuck[d.RangeId]; explained {
+				e.Stuck = reason
+			} else {
+				e.Stuck = before.Stuck
+			}
+		}
+		s.view[key("range", d.RangeId)] = e
+		if u, ok := s.survey.usage[d.RangeId]; ok {
+			name := key("usage", d.RangeId)
+			if s.view[name] = u; !measure && s.previous[name] != nil {
+				s.view[name] = s.previous[name]
+			}
+		}
+	}
+}
+
+func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry {
+	e := rangeEntry{Keyspace: k.name, Paused: d.Shard.GetPaused(), Epoch: d.ShardLeader.GetEpoch(), Voters: make([]uint64, 0, len(d.Replicas))}
+	for _, r := range d.Replicas {
+		if _, votes := desc.Votes(r.Role); votes {
+			e.Voters = append(e.Voters, r.NodeId)
+		} else {
+			e.Learners = append(e.Learners, r.NodeId)
+		}
+	}
+	if base.KeyspaceID(d.KeyspaceId).Managed() {
+		e.Shard = new(desc.ShardNumber(d))
+		e.Leader = d.ShardLeader.GetNodeId()
+	} else {
+		e.Leader = cmp.Or(uint64(s.leaderOf(base.RangeID(d.RangeId))), s.survey.leaders[d.RangeId])
+		if len(d.Start) > 0 {
+			e.Start = strconv.Quote(string(d.Start[:min(len(d.Start), maxKeyBytes)]))
+		}
+	}
+	constraints := k.constraints
+	if own := k.ofShards[d.RangeId]; len(own) > 0 {
+		e.Constraints, constraints = formatConstraints(own), own
+	}
+	if i := slices.IndexFunc(constraints, func(c *metapb.Constraint) bool { return s.violates(e.Voters, c) }); i >= 0 {
+		e.Violates = formatConstraints(constraints[i : i+1])
+	}
+	return e
+}
+
+// misplaced reports whether a range has to move, and does not.
+func (s *sample) misplaced(e *rangeEntry) bool {
+	return len(e.Learners) == 0 && (e.Violates != "" || slices.ContainsFunc(e.Voters, func(id uint64) bool {
+		n, member := s.nodes[id]
+		return !member || n.State == "leaving" || n.State == "failed" || n.Draining && id == e.Leader
+	}))
+}
+
+// violates reports whether too few of the voters are on nodes that a constraint permits.
+func (s *sample) violates(voters []uint64, c *metapb.Constraint) bool {
+	if c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_PREFERRED {
+		return false
+	}
+	permitted := 0
+	for _, id := range voters {
+		n := s.nodes[id]
+		matches := c.Key == "" && slices.Contains(n.Attributes, c.Value) || slices.Contains(n.Locality, c.Key+"="+c.Value)
+		if matches == (c.Kind == metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED) {
+			permitted++
+		}
+	}
+	return permitted < min(cmp.Or(int(c.Replicas), len(voters)), len(voters))
+}
+
+func formatConstraints(cs []*metapb.Constraint) string {
+	return allocator.FormatConstraints(policy.Constraints(cs))
+}
