@@ -1,6 +1,7 @@
 package jepsen
 
 import (
+	"context"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -8,6 +9,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability/workloads"
 
 	// The test builds a binary from this package. With the import, go test does not use a cached result after a change.
@@ -39,6 +41,16 @@ func TestRun(t *testing.T) {
 		Skipped: []Skip{{"halves", "namespaces: the nodes are on the loopback interface"}},
 	})
 	leaderDies, ranges := killNemeses()[1], rangeNemeses()[1]
+	change := ranges.Begin
+	ranges.Begin = func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+		what, heal, err := change(ctx, c, r)
+		for split := false; !split && pause(ctx, nil, changePause); { // on a busy machine, none may succeed once the leader is dead
+			c.splits.mu.Lock()
+			split = c.splits.done.Splits > 0
+			c.splits.mu.Unlock()
+		}
+		return what, heal, err
+	}
 	rep, err := r.runStages(t.Context(), []stage{
 		{Number: 0, Name: "none", Rest: 2 * time.Second},
 		{Number: 1, Name: "both", Class: leaderDies.Class + "+" + ranges.Class, Rest: time.Second, Rounds: []round{{
