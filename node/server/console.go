@@ -17,8 +17,15 @@ func (s *Server) streamConsole(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	pass := passOf(r.Context())
-	ctx, end := s.untilEnding(pass.Last(r.Context()))
-	defer end()
+	ctx, cancel := context.WithCancel(pass.Last(r.Context()))
+	defer cancel()
+	go func() { // not untilEnding, because a stop waits for the goroutines of streams before it waits for HTTP requests
+		select {
+		case <-s.ending:
+			cancel()
+		case <-ctx.Done():
+		}
+	}()
 	n.Console.Stream(w, r.WithContext(ctx), console.Viewer{Name: pass.Caller.String(), MayOperate: pass.Has(auth.Operator), MayAdmin: pass.Has(auth.Admin)})
 }
 

@@ -41,8 +41,8 @@ export function setParams(params: Record<string, string>) {
     if (value) state.params.set(name, value)
     else state.params.delete(name)
   }
-  history.replaceState(null, '', href(state.path.map(encodeURIComponent).join('/'), Object.fromEntries(state.params)))
   changed()
+  history.replaceState(null, '', href(state.path.map(encodeURIComponent).join('/'), Object.fromEntries(state.params)))
 }
 
 /** toggleId adds an id to a parameter that lists some, or removes it. */
@@ -99,7 +99,7 @@ function connect() {
   const port = 'SharedWorker' in window ? new SharedWorker(url).port : new Worker(url)
   port.onmessage = (e: MessageEvent<Message[]>) => {
     e.data.forEach(receive)
-    if (!document.hidden && e.data.at(-1)?.name !== 'frame') changed()
+    if (e.data.at(-1)?.name !== 'frame') changed()
   }
   addEventListener('pagehide', e => e.persisted || port.postMessage('closed'))
 }
@@ -113,13 +113,13 @@ export function start(redraw: () => void) {
     queueMicrotask(() => {
       pending = false
       state.timeline.seek(isPast() ? moment() : Infinity)
-      redraw()
+      if (!document.hidden) redraw()
     })
   }
   addEventListener('hashchange', readAddress)
   addEventListener('resize', changed)
   document.addEventListener('visibilitychange', changed)
-  setInterval(() => document.hidden || changed(), 1000)
+  setInterval(changed, 1000)
   readAddress()
   connect()
 }

@@ -19,7 +19,7 @@ export function Tense() {
   }
   if (!info) return null
   if (lost) {
-    const other = nodes.find(n => n.up && n.id !== info.self)
+    const other = location.pathname === '/' && nodes.find(n => n.up && n.id !== info.self) // behind a proxy, the browser may reach no other
     return (
       <Line kind="old" head={`Last heard ${duration(now() - heard)} ago.`} action={other && <a href={`${location.protocol}//${other.address}/`}>Open {other.name} instead</a>}>
         {lost.reason ? sentence(lost.reason) : `${nodeName(info.self)} does not answer.`} This page shows what it said last, and tries again.

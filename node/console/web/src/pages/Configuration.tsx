@@ -93,7 +93,7 @@ function Difference({ name, from, to }: { name: string; from: number; to: number
       <h2>{from ? `From v${from} to v${to}` : `v${to}`}</h2>
       <Pending answer={answer} />
       {answer.value && <pre class="diff">{answer.value.map(line => (line[0] === '+' ? <ins>{line}</ins> : line[0] === '-' ? <del>{line}</del> : <span>{line}</span>))}</pre>}
-      <Command text={from ? `cairn config diff ${name} v${from} v${to}` : `cairn config get ${name} --version v${to}`} />
+      <Command text={from ? `cairn config diff ${name} --from v${from} --to v${to}` : `cairn config get ${name} --version v${to}`} />
     </section>
   )
 }
