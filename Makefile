@@ -22,6 +22,12 @@ build: ## build bin/cairn and its agents for PostgreSQL and etcd, static
 shardkv: ## build bin/shardkv, the sample database
 	CGO_ENABLED=0 go build -trimpath -buildvcs=$(VCS) -o bin/shardkv ./cmd/shardkv
 
+.PHONY: release
+release: ## build binaries, Debian packages, container images and SBOMs for amd64 and arm64 into out/release (needs git and dpkg-deb)
+	go build -C tools/release -trimpath -buildvcs=false -o ../../bin/release .
+	rm -rf out/release
+	bin/release -out out/release
+
 .PHONY: demo
 demo: build shardkv etcdctl ## run a small sharded database on this machine: three processes, each with a Cairn node
 	bin/cairn demo --database bin/shardkv
@@ -59,6 +65,10 @@ test-console: ## check that node/console/dist is up to date, and test the consol
 test-monitoring: ## test the dashboard and the alerts with a real Prometheus that scrapes real nodes (needs prometheus and promtool)
 	@if ! type prometheus promtool >/dev/null 2>&1; then echo "SKIPPED test-monitoring: install the package prometheus"; exit 0; fi; \
 	go test -count=1 -v ./node/e2e -run TestMonitoring -monitoring
+
+.PHONY: test-packages
+test-packages: ## test the Debian package, the image, the manifests for Kubernetes, and that releases are reproducible (root)
+	tools/release/test.sh $(PACKAGES_FLAGS)
 
 # Without node/e2e, which tests the released binary, and the core, the simulator and the checks of the source, which start no goroutines.
 SHELL_PACKAGES = $$(go list ./... | grep -vE '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys|linearizability/(sim|workloads|models|checkers|mutants)|linearizability)$$')
@@ -101,13 +111,17 @@ proto-check: ## check that the generated files are up to date
 fuzz: ## run each fuzz target for FUZZTIME (10s)
 	tools/fuzz.sh $(FUZZTIME)
 
+.PHONY: conformance
+conformance: ## run h2spec and gRPC's interoperability cases against node/front
+	cd tools/conformance && go test -count=1 .
+
 .PHONY: govulncheck
 govulncheck: ## search the dependencies for known vulnerabilities (needs access to Go's database of them)
 	tools/govulncheck.sh
 
 .PHONY: bench
-bench: ## compare with etcd (10 minutes; see bench/README.md)
-	cd bench && go run ./cmd/bench
+bench: ## compare with etcd 3.6 and 3.7, with few and many keys (35 minutes; see bench/README.md)
+	cd bench && go run ./cmd/bench $(BENCH_FLAGS)
 
 .PHONY: bench-shardmap
 bench-shardmap: ## routing map: 100,000 shards, 1,000 clients, and the death of a node with 1,000 leaders

@@ -178,7 +178,7 @@ func (n *Node) open() (err error) {
 	}
 	n.server, err = server.NewServer(server.Config{
 		Bootstrap: bootstrap{n.joiner, n}, Logger: n.cfg.Logger, MaxRequestBytes: n.cfg.MaxRequestBytes, MaxTxnOps: n.cfg.MaxTxnOps, Bound: n.keyspaceByPort,
-		Acceptor: n.creds, Guard: n.guard, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(), Tracer: n.tracer,
+		Acceptor: n.creds, Guard: n.guard, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(), Tracer: n.tracer, GRPCGo: n.cfg.GRPCGo,
 	})
 	if err != nil {
 		return err
@@ -232,7 +232,8 @@ func (n *Node) newMember() (*member, error) {
 	}
 	m.store, err = store.New(store.Config{
 		Engine: n.disk.Engine, Node: self, Incarnation: n.disk.Incarnation(), Seed: n.disk.Start().Id, Loops: n.cfg.Loops, Clock: n.faults.clock,
-		SupportInterval: n.cfg.SupportInterval, SupportDuration: n.cfg.SupportDuration, OnFatal: n.fail, Logger: log,
+		SupportInterval: n.cfg.SupportInterval, SupportDuration: n.cfg.SupportDuration, ClusterVersion: base.ClusterVersion(id.ClusterVersion),
+		OnFatal: n.fail, Logger: log,
 	})
 	if err != nil {
 		return nil, err

@@ -13,6 +13,8 @@ const (
 	readRounds = 4
 	// maxMessageBytes limits the entries in one MsgApp: more than a maximum request, far less than a frame.
 	maxMessageBytes = 1 << 20
+	// maxBatchBytes limits an entry with several commands. Its fixed cost is then below 1 %, and the limits that count entries keep a meaning.
+	maxBatchBytes = 64 << 10
 	// maxApplyBytes limits the entries of one apply batch, so that a single range cannot occupy an applier for long.
 	maxApplyBytes = 4 << 20
 	// maxUncommittedBytes limits a leader's proposed but uncommitted entries. Further proposals are throttled.
@@ -22,8 +24,8 @@ const (
 	maxInflightMessages = 256
 	maxInflightBytes    = 16 << 20
 	// logKeepEntries and logKeepBytes limit the applied entries that remain in the log, so that a follower that was briefly away catches up from the
-	// log instead of a snapshot. The number of entries is etcd's default (SnapshotCatchUpEntries). The size is half a memtable, so that most entries
-	// are deleted before they reach an sstable.
+	// log instead of a snapshot. The number of entries is etcd's default (SnapshotCatchUpEntries). The size is a sixth of the log segments, so that
+	// most entries are truncated before they reach the engine.
 	logKeepEntries = 5_000
 	logKeepBytes   = 8 << 20
 	// recentEntriesBytes limits the applied entries that a range caches for followers that are slightly behind: some hundred entries, or a few
@@ -32,6 +34,9 @@ const (
 	// candidatesPerLoop limits the concurrent elections of one loop's replicas: enough to fill a disk batch and a network frame, few enough that the
 	// votes arrive before the candidates retry.
 	candidatesPerLoop = 256
+	// electionTrips is the number of round trips for which a candidate waits while others queue: one each for the pre-vote and the vote, and as much
+	// again for their syncs and a growing load.
+	electionTrips = 4
 	// BarrierDuration is the maximum lifetime of a barrier, in case its reader fails: many times the time needed to ask all ranges of a span, and short
 	// enough to go unnoticed by clients.
 	BarrierDuration = 500 * time.Millisecond

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
@@ -35,6 +36,7 @@ type Loop struct {
 	releases      map[releaseKey]*pendingRelease // releases of follower promises, resent until acknowledged
 	nextReleaseAt base.Instant                   // when the next release is due
 	candidates    int                            // number of groups that campaign
+	voteTrip      time.Duration                  // smoothed time until a candidate's pre-vote is answered
 	campaignQueue []*group                       // groups that wait to campaign
 	leaderless    []leaderlessReplica            // hibernated followers that lost their leader
 	leaseRechecks []base.RangeID                 // hibernated leaders whose lease must be rechecked
@@ -44,6 +46,8 @@ type Loop struct {
 	earlyVotes map[base.RangeID]earlyVote      // vote requests for ranges that do not exist here yet
 	proposing  []*group                        // groups with proposals of this step
 	tombstones map[base.RangeID]base.ReplicaID // tombstones of this step, not yet visible in the store
+	batchBytes int                             // limits an entry with several commands; 0 if there must be none
+	commands   []Command                       // scratch
 }
 
 // batch holds the Raft responses that wait for a batch of appends to be durable.
@@ -257,6 +261,9 @@ func (l *Loop) admin(a *Admin) {
 		return
 	case a.Subsumed != nil:
 		l.subsume(a.Range, a.Subsumed.Descriptor, a.Subsumed.Tombstone)
+		return
+	case a.Truncate != 0:
+		l.truncateEarly(l.groups[a.Range], a.Truncate)
 		return
 	}
 	hibernated := l.hibernated[a.Range] != nil

@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"net/http/pprof"
 	"os/signal"
-	"runtime/debug"
 	"strings"
 	"syscall"
 	"time"
@@ -34,10 +33,6 @@ import (
 // Codes up to 7 have other meanings for systemd or in other commands.
 const exitPermanent = 10
 
-// gcPercent makes the garbage collector run when the heap has grown by 50 %. A node runs next to a database and should be small: with a million keys
-// and under load it used 115 to 120 MB, and 145 to 150 MB with Go's default of 100 %. This costs about 5 % of a loaded node's CPU time.
-const gcPercent = 50
-
 // startFlags are the flags of cairn start, unparsed.
 type startFlags struct {
 	store, name              string
@@ -48,6 +43,7 @@ type startFlags struct {
 	expect                   int
 	replaceLost              bool
 	unsafeTesting            bool
+	grpcGo                   bool
 	listenKeyspace           map[string]string
 	splitBytes               int64
 	splitQPS                 float64
@@ -91,7 +87,8 @@ Exit codes:
       a newer version, or the cluster removed or rejected the node
   75  with --supervised: stopped for cairn restart
 
-With systemd, set Restart=on-failure and RestartPreventExitStatus=10.`,
+With systemd, set Type=notify, Restart=on-failure and RestartPreventExitStatus=10, and with --binaries also NotifyAccess=all. The node
+reports that it is ready when it serves, or when it has waited 10 seconds for its cluster.`,
 		Example: `  # three nodes that create a cluster; --join is the same for all
   cairn start --store ./n1 --listen 127.0.0.1:7401 --bootstrap-expect 3 \
     --join 127.0.0.1:7401,127.0.0.1:7402,127.0.0.1:7403
@@ -131,6 +128,7 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 	if f.binaries != "" && launcher == "" {
 		return runLauncher(ctx, f.store, f.binaries, cfg.Logger)
 	}
+	systemd := takeNotifier(e, cfg.Logger)
 	if f.postgres != "" {
 		agent, err := findPostgresAgent(f.postgres)
 		if err != nil {
@@ -140,10 +138,10 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 		go agent.supervise(ctx, cfg.Logger)
 	}
 	if e.getenv("GOGC") == "" {
-		debug.SetGCPercent(gcPercent)
+		paceGC()
 	}
 	p := &process{store: f.store, binaries: f.binaries, launcher: launcher, command: f.restartCommand, supervised: f.supervised || f.binaries != "",
-		log: cfg.Logger, requested: make(chan *metapb.RestartTarget, 1)}
+		systemd: systemd, log: cfg.Logger, requested: make(chan *metapb.RestartTarget, 1)}
 	cfg.Process = p
 	return withExitCode(runNode(ctx, e, cfg, p, f.pprof))
 }
@@ -180,6 +178,7 @@ func (f *startFlags) register(c *cobra.Command) {
 	fs.Int64Var(&f.quota, "quota-backend-bytes", 0, "raise the alarm NOSPACE, which blocks writes that add data, when the store exceeds `BYTES`; 0: never")
 	fs.StringVar(&f.compactMode, "auto-compaction-mode", "periodic", "`MODE` of automatic compaction: periodic or revision")
 	fs.StringVar(&f.compactKeep, "auto-compaction-retention", "0", "history to keep: `N` hours or a duration such as 30m; with mode revision, a number of revisions; 0: everything")
+	fs.BoolVar(&f.grpcGo, "grpc-go", false, "serve gRPC with the library grpc-go, which needs more CPU per call; for a client that fails with Cairn's own server")
 	fs.BoolVar(&f.unsafeTesting, "unsafe-testing", false, "for tests only: allow anyone who can reach this node to inject disk and clock faults")
 	fs.DurationVar(&f.supportInterval, "support-interval", support.SupportInterval, "interval at which this node renews its support from other nodes, on which its leases depend")
 	fs.DurationVar(&f.supportDuration, "support-duration", support.SupportDuration, "how long that support lasts, and about how long a failover takes; at least twice the interval, at most "+support.SupportMaxDuration.String())
@@ -221,7 +220,7 @@ func (f *startFlags) config(e env) (node.Config, error) {
 		StoreDir: f.store, Name: f.name, Listen: f.listen, Advertise: f.advertise, Join: f.join, BootstrapExpect: f.expect,
 		ReplaceLost: f.replaceLost, ListenKeyspace: f.listenKeyspace, SplitBytes: f.splitBytes, SplitQPS: f.splitQPS, QuotaBytes: max(f.quota, 0),
 		WatchProgressInterval: f.watchProgress, SupportInterval: f.supportInterval, SupportDuration: f.supportDuration, Retention: keep,
-		Locality: locality, Attributes: f.attributes, Shards: agents, Receivers: files, UnsafeTesting: f.unsafeTesting, Version: version, Logger: logger,
+		Locality: locality, Attributes: f.attributes, Shards: agents, Receivers: files, UnsafeTesting: f.unsafeTesting, GRPCGo: f.grpcGo, Version: version, Logger: logger,
 	}
 	cfg.Tracing = tracing.FromEnvironment(e.getenv, f.otlpEndpoint)
 	cfg.Security = f.security
@@ -336,14 +335,17 @@ func runNode(ctx context.Context, e env, cfg node.Config, p *process, pprofAddre
 		return err
 	}
 	cfg.Logger.Info("node started", "address", cfg.Advertise, "store", cfg.StoreDir, "version", version)
-	ready := n.Ready()
+	ready, waiting := n.Ready(), time.After(startWait)
 	var proven <-chan time.Time
 	for {
 		select {
 		case <-ready:
 			cfg.Logger.Info("ready to serve client requests", "address", cfg.Advertise)
 			showFirstToken(e, &cfg)
-			ready, proven = nil, time.After(trialTime) // log it once
+			p.systemd.ready("version " + version + " serves at " + cfg.Advertise)
+			ready, waiting, proven = nil, nil, time.After(trialTime) // log it once
+		case <-waiting:
+			p.systemd.ready("waiting for the cluster; the log has the reason")
 		case <-proven:
 			p.endTrial()
 		case <-p.requested:

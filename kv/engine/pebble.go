@@ -71,7 +71,8 @@ type Pebble struct {
 	db    *pebble.DB
 	cache *pebble.Cache
 	lock  *pebble.Lock
-	syncs atomic.Uint64
+
+	syncs, segmentBytes atomic.Uint64
 
 	// excising blocks new snapshots during an ingestion. Pebble determines the snapshots affected by an excision when it starts, and panics
 	// if one was made later.
@@ -92,9 +93,9 @@ const (
 )
 
 // Data blocks are small, because most reads are of a single key and decompress a whole block. Index blocks are large, so that the index of a
-// table has a single level up to about 250 MB.
+// table has a single level up to about 125 MB.
 const (
-	blockBytes      = 8 << 10
+	blockBytes      = 4 << 10
 	indexBlockBytes = 256 << 10
 )
 
@@ -179,7 +180,12 @@ func (p *Pebble) options() *pebble.Options {
 		EventListener:           p.listener(),
 
 		MemTableStopWritesThreshold: memtables,
+		// The WAL is rarely synced. Without this, the sync at its end would block commits while a whole memtable is written.
+		WALBytesPerSync: StagedWriteOut,
 	}
+	// The default scheduler also polls ten times a second, in case the number of concurrent compactions may grow. Here it is constant, and the
+	// polling would be a third of an idle node's wake-ups.
+	opts.Experimental.CompactionScheduler = pebble.NewConcurrencyLimitSchedulerWithNoPeriodicGrantingForTest()
 	for i := range opts.Levels {
 		opts.Levels[i].FilterPolicy = bloom.FilterPolicy(10)
 		opts.Levels[i].BlockSize = blockBytes
@@ -254,7 +260,7 @@ func (p *Pebble) Metrics() Metrics {
 		m.BlobFiles.Local.ZombieSize + m.Table.Garbage.PointDeletionsBytesEstimate + m.Table.Garbage.RangeDeletionsBytesEstimate
 	return Metrics{
 		Syncs:           p.syncs.Load(),
-		BytesWritten:    m.WAL.BytesWritten + total.TableBytesFlushed + total.TableBytesCompacted + total.TableBytesIngested,
+		BytesWritten:    p.segmentBytes.Load() + m.WAL.BytesWritten + total.TableBytesFlushed + total.TableBytesCompacted + total.TableBytesIngested,
 		DiskBytes:       disk,
 		LiveBytes:       disk - min(disk, garbage),
 		MemtableBytes:   m.MemTable.Size,

@@ -21,6 +21,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/kv/versioncache"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/raftgroup"
@@ -36,7 +37,7 @@ type Replica struct {
 	applied  position
 	grants   int64 // sequence number of the last lease grant
 	bulk     *eval.BulkDeletes
-	heads    *eval.LatestVersions // nil until the first command
+	heads    *eval.LatestVersions // nil until UseCache or Apply
 
 	wantEvents, wantPrev bool
 }
@@ -98,6 +99,13 @@ func (r *Replica) AppliedTerm() uint64 { return r.applied.term }
 // WantEvents sets whether Apply returns events for the range's keys, and whether these include the previous versions.
 func (r *Replica) WantEvents(events, prev bool) { r.wantEvents, r.wantPrev = events, prev }
 
+// UseCache makes the replica keep the latest versions of its keys in a scope of a shared cache, instead of a small cache of its own. The scope must be
+// empty, or the Cache of a Replica with the same state.
+func (r *Replica) UseCache(keys versioncache.Scope) { r.heads = eval.NewLatestVersions(keys) }
+
+// Cache returns the scope that the replica uses. It requires an earlier call of UseCache or Apply.
+func (r *Replica) Cache() versioncache.Scope { return r.heads.Keys() }
+
 // Apply applies entries, which must directly follow the previous ones, and writes their effects to the indexed batch of a pass. Ranges can share a
 // pass and its engine iterator, which accounts for most of the cost of a single command. Only proposals of self get responses. After an
 // error the batch must not be committed.
@@ -106,7 +114,7 @@ func (r *Replica) Apply(data *eval.Applier, entries []*raftpb.Entry, self base.N
 	before := *r
 	mine := desc.ReplicaOn(r.desc, self)
 	if r.heads == nil {
-		r.heads = eval.NewLatestVersions(latestVersionsPerRange)
+		r.UseCache(versioncache.New(0, 0).NewScope())
 	}
 	p := pass{Replica: r, batch: data.Batch(), data: data, self: self, out: out}
 	data.Remember(r.heads)
@@ -138,12 +146,13 @@ type pass struct {
 	self  base.NodeID
 	out   *Result
 
-	written []eval.Event // events of the current command, if enabled
+	commands []raftgroup.Command // of the current entry
+	written  []eval.Event        // events of the current command, if enabled
 }
 
 // resetCaches drops cached keys and leases, after the range's keys have changed.
 func (p *pass) resetCaches() {
-	p.heads = nil
+	p.UseCache(p.Cache().Renewed())
 	p.data.Remember(nil)
 	p.out.LeasesMoved = true
 }
@@ -178,10 +187,19 @@ func (p *pass) entry(e *raftpb.Entry) error {
 	default:
 		return p.corrupt(e, fmt.Errorf("unknown entry type %s", e.GetType()))
 	}
-	id, body, ok := raftgroup.DecodeProposal(data)
-	if !ok {
+	if p.commands = raftgroup.DecodeCommands(p.commands[:0], data); len(p.commands) == 0 {
 		return p.corrupt(e, errNoProposal)
 	}
+	for _, c := range p.commands {
+		if err := p.proposal(e, c.ID, c.Data, change); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// proposal applies one of the commands of an entry, independently of the others.
+func (p *pass) proposal(e *raftpb.Entry, id raftgroup.ProposalID, body []byte, change *raftpb.ConfChangeV2) error {
 	cmd := &kvpb.Command{}
 	if err := proto.Unmarshal(body, cmd); err != nil {
 		return p.corrupt(e, err)

@@ -2,8 +2,10 @@ package server
 
 import (
 	"context"
+	"flag"
 	"sync"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -13,14 +15,17 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/router"
 )
+
+var grpcGo = flag.Bool("grpc-go", false, "run the benchmarks with Config.GRPCGo")
 
 // BenchmarkPut measures gRPC and this package: small puts of many clients over a few connections, to a node that responds at once.
 func BenchmarkPut(b *testing.B) {
 	const conns, clients = 8, 256
 	n := newFakeNode()
 	l := listen(b)
-	s, err := NewServer(Config{Bootstrap: n})
+	s, err := NewServer(Config{Bootstrap: n, GRPCGo: *grpcGo})
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -49,6 +54,7 @@ func BenchmarkPut(b *testing.B) {
 	}
 	b.ReportAllocs()
 	b.ResetTimer()
+	before := cpuTime(b)
 	var wg sync.WaitGroup
 	for c := range clients {
 		wg.Go(func() {
@@ -62,6 +68,7 @@ func BenchmarkPut(b *testing.B) {
 		})
 	}
 	wg.Wait()
+	b.ReportMetric(float64(cpuTime(b)-before)/float64(b.N), "cpu-ns/op") // including the clients
 }
 
 // instantRouter responds to puts and records nothing.
@@ -69,6 +76,10 @@ type instantRouter struct{ *fakeNode }
 
 func (instantRouter) Write(context.Context, base.KeyspaceID, []byte, *kvpb.Command) (proto.Message, error) {
 	return &pb.PutResponse{Header: &pb.ResponseHeader{Revision: fakeRevision}}, nil
+}
+
+func (r instantRouter) StartWrite(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, _ time.Duration, wake func()) router.Attempt {
+	return r.attempt(wake, func(ctx context.Context) (proto.Message, error) { return r.Write(ctx, ks, key, cmd) })
 }
 
 // BenchmarkCounts measures what counting adds to a call.
