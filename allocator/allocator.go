@@ -73,6 +73,7 @@ type Replica struct {
 type Range struct {
 	ID         base.RangeID
 	Keyspace   base.KeyspaceID
+	Converted  bool // the range may split, although its keyspace was created as a single one
 	Generation base.Generation
 	Replicas   []Replica
 	Leader     base.NodeID // 0 if unknown

@@ -20,7 +20,7 @@ func (s *Snapshot) setHotLoad(m *targetLoad) {
 
 func wantsSplit(s *Snapshot, v *view) bool {
 	l := v.e.leader
-	return l != none && v.e.load > s.hotLoad && v.e.keyspace.Splits() && v.x.requestedLeader == none && !s.policy.NoBalance &&
+	return l != none && v.e.load > s.hotLoad && (v.e.keyspace.Splits() || v.e.converted) && v.x.requestedLeader == none && !s.policy.NoBalance &&
 		float64(s.nodes[l].sum[dimLoad]) > s.warmLoad*s.nodes[l].LeadWeight
 }
 

@@ -33,7 +33,7 @@ func (s *Snapshot) Put(r Range) {
 		}
 		e.n = uint8(len(r.Replicas))
 	}
-	e.id, e.keyspace, e.generation = r.ID, r.Keyspace, r.Generation
+	e.id, e.keyspace, e.converted, e.generation = r.ID, r.Keyspace, r.Converted, r.Generation
 	e.bytes, e.load = max(0, r.Bytes), max(0, int64(r.Load*loadUnit))
 	e.copySeconds = uint32(min(max(0, r.CopyTime/time.Second), math.MaxUint32))
 	e.rules = s.rulesFor(e)
@@ -162,7 +162,7 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 		return Range{}, false
 	}
 	e := &s.entries[at]
-	r := Range{ID: e.id, Keyspace: e.keyspace, Generation: e.generation, Bytes: e.bytes, Load: float64(e.load) / loadUnit}
+	r := Range{ID: e.id, Keyspace: e.keyspace, Converted: e.converted, Generation: e.generation, Bytes: e.bytes, Load: float64(e.load) / loadUnit}
 	r.Leader, r.CopyTime = s.idOf(e.leader), time.Duration(e.copySeconds)*time.Second
 	for i := range e.n {
 		r.Replicas = append(r.Replicas, Replica{Node: s.nodes[e.replicas[i].node].ID, Role: e.replicas[i].role})

@@ -122,6 +122,7 @@ type entry struct {
 	arrivedRound uint16 // the balance round in which a replica last arrived; 0 if none did
 	n            uint8
 	flags        uint8
+	converted    bool
 	bucket       uint8
 	goal         Goal // that the reason below belongs to
 	reason       reason

@@ -24,6 +24,7 @@ http:
     - {selector: cairn.cluster.v1.Cluster.ListKeyspaces, get: /api/v1/keyspaces}
     - {selector: cairn.cluster.v1.Cluster.CreateKeyspace, post: /api/v1/keyspaces, body: "*"}
     - {selector: cairn.cluster.v1.Cluster.DropKeyspace, delete: "/api/v1/keyspaces/{name}"}
+    - {selector: cairn.cluster.v1.Cluster.ConvertKeyspace, post: "/api/v1/keyspaces/{name}/convert", body: "*"}
     - {selector: cairn.cluster.v1.Cluster.SplitRange, post: "/api/v1/keyspaces/{keyspace}/split", body: "*"}
     - {selector: cairn.cluster.v1.Cluster.MergeRange, post: "/api/v1/keyspaces/{keyspace}/merge", body: "*"}
     - {selector: cairn.cluster.v1.Cluster.ListRanges, get: /api/v1/ranges}

@@ -19,7 +19,7 @@
 //
 // # Limits
 //
-// A write is limited to 1.5 MiB (1536 KiB), and a transaction to 128 operations in a single range. GetRange returns its result in one message, so set
+// A write is limited to 1.5 MiB (1536 KiB), and a transaction to 128 operations in up to 1024 ranges. GetRange returns its result in one message, so set
 // a Limit for large spans, or use Scan, which buffers only about 1 MiB. A call whose context has no deadline ends after Config.RequestTimeout. A Scan
 // has no such limit.
 //

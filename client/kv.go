@@ -101,7 +101,7 @@ func (k KV) Delete(ctx context.Context, key string) (deleted bool, err error) {
 	return n > 0, err
 }
 
-// DeleteRange deletes the keys of a span, which must be in one range, and returns their number.
+// DeleteRange deletes the keys of a span at one revision, and returns their number.
 func (k KV) DeleteRange(ctx context.Context, s Span) (deleted int64, err error) {
 	key, end := s.wire()
 	return k.delete(ctx, &pb.DeleteRangeRequest{Key: key, RangeEnd: end})

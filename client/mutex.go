@@ -37,8 +37,7 @@ func (m *Mutex) Unlock(ctx context.Context) error { return m.leave(ctx) }
 var errHeld = errors.New("lock held by another session")
 
 // contender queues a session for a lock or for leadership. The queue consists of the keys under a prefix, one for each session and attached to
-// its lease. The session whose key has the lowest create revision is the owner, and that revision is its token. Tokens are ordered only
-// within a range, so all keys of the prefix must be in one range; otherwise entering the queue fails with SeveralRanges.
+// its lease. The session whose key has the lowest create revision is the owner, and that revision is its token.
 type contender struct {
 	s      *Session
 	prefix string
@@ -48,7 +47,7 @@ type contender struct {
 func (c *contender) key() string { return fmt.Sprintf("%s%x", c.prefix, c.s.lease.ID) }
 
 // Held returns a comparison that succeeds while the session's key still has the create revision that is its token. A transaction guarded by it
-// writes nothing once the session has lost the lock. The keys that it writes must be in the range of the lock.
+// writes nothing once the session has lost the lock.
 func (c *contender) Held() *pb.Compare {
 	token := c.token
 	if token == 0 {

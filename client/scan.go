@@ -8,7 +8,9 @@ import (
 	"iter"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -74,9 +76,8 @@ func (s *scan) run(ctx context.Context) error {
 	}
 }
 
-// chooseRevision chooses the revision to read at. If the span is in one range, it is that range's current revision. An empty transaction with a
-// comparison over the span returns it cheaply, because the first key decides the comparison. That fails for several ranges; then only a read of all
-// of them finds a common revision.
+// chooseRevision chooses the revision to read at. An empty transaction with a comparison over the span returns one cheaply, because the first key
+// decides the comparison. If the span has too many ranges for a transaction, only a read of all of them finds a common revision.
 func (s *scan) chooseRevision(ctx context.Context) error {
 	all := &pb.Compare{Key: s.next, RangeEnd: s.end, Target: pb.Compare_CREATE, Result: pb.Compare_LESS, TargetUnion: &pb.Compare_CreateRevision{}}
 	r, err := s.kv.Txn(ctx, Txn{If: []*pb.Compare{all}})
@@ -84,7 +85,7 @@ func (s *scan) chooseRevision(ctx context.Context) error {
 	switch {
 	case err == nil:
 		s.o.Revision = r.Revision
-	case errors.As(err, &several):
+	case errors.As(err, &several), status.Code(err) == codes.InvalidArgument:
 		_, s.o.Revision, err = s.kv.Count(ctx, s.o.Span)
 	}
 	return err

@@ -8,7 +8,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
 
-// Txn evaluates comparisons, and atomically executes one of two lists of operations. All keys must be in one range. The comparisons and operations
+// Txn evaluates comparisons, and atomically executes one of two lists of operations. The keys may lie in any ranges. The comparisons and operations
 // are etcd's; the functions below construct the common ones.
 type Txn struct {
 	If   []*pb.Compare // Then is executed if all succeed, or if there are none

@@ -29,9 +29,11 @@ type Kind struct {
 	// About describes the workload, and the violations that it can find, in one line.
 	About string
 	New   func(prefix string, size int) Workload
-	// SplitKey returns the split key nearest to key that keeps all keys of a request in one range. It is nil if the workload needs a keyspace
-	// with a single range.
+	// SplitKey returns the split key nearest to key that the workload's checkers allow. It is nil if the workload needs a keyspace with a single
+	// range.
 	SplitKey func(key []byte) []byte
+	// CrossesRanges marks a workload with transactions over several ranges.
+	CrossesRanges bool
 	// ObservesCluster marks a workload that only reads the state of nodes and ranges, with ListNodes, ListRanges and Ask.
 	ObservesCluster bool
 	// UsesWatches marks a workload with watches (followpb), UsesLeases one with client leases. Leases require a history with a clock.

@@ -313,7 +313,7 @@ func (n *Node) startMember(m *member) error {
 	for _, view := range m.store.Views() {
 		m.router.Learn(view.Descriptor)
 	}
-	for _, part := range []interface{ Start() }{m.events, m.watches, m.leases, m.shards, m.ranges, m.members, m.authority, m.users, m.maintenance, m.placement, m.delivery} {
+	for _, part := range []interface{ Start() }{m.events, m.router, m.watches, m.leases, m.shards, m.ranges, m.members, m.authority, m.users, m.maintenance, m.placement, m.delivery} {
 		part.Start()
 	}
 	m.transport.Serve(n.server.Late()) // not before: a store that is loading would deny its replicas

@@ -113,8 +113,9 @@ type Keyspace struct {
 	Revision   int64                  `protobuf:"varint,3,opt,name=revision,proto3" json:"revision,omitempty"` // the file contains the state at this revision
 	KeyspaceId uint64                 `protobuf:"varint,4,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
 	// With Beginning.only_node: the replicas that the keyspace was read from, in key order. Keys between their spans are missing.
-	Replicas      []*ReplicaCopy `protobuf:"bytes,5,rep,name=replicas,proto3" json:"replicas,omitempty"`
-	MoreReplicas  uint64         `protobuf:"varint,6,opt,name=more_replicas,json=moreReplicas,proto3" json:"more_replicas,omitempty"` // number of further replicas that are not listed
+	Replicas      []*ReplicaCopy    `protobuf:"bytes,5,rep,name=replicas,proto3" json:"replicas,omitempty"`
+	MoreReplicas  uint64            `protobuf:"varint,6,opt,name=more_replicas,json=moreReplicas,proto3" json:"more_replicas,omitempty"`       // number of further replicas that are not listed
+	Conversion    metapb.Conversion `protobuf:"varint,7,opt,name=conversion,proto3,enum=cairn.meta.v1.Conversion" json:"conversion,omitempty"` // of a single keyspace
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -189,6 +190,13 @@ func (x *Keyspace) GetMoreReplicas() uint64 {
 		return x.MoreReplicas
 	}
 	return 0
+}
+
+func (x *Keyspace) GetConversion() metapb.Conversion {
+	if x != nil {
+		return x.Conversion
+	}
+	return metapb.Conversion(0)
 }
 
 // ReplicaCopy is the state of a replica that was read without a quorum.
@@ -640,7 +648,7 @@ const file_api_archivepb_archive_proto_rawDesc = "" +
 	"cluster_id\x18\x02 \x01(\x04R\tclusterId\x12=\n" +
 	"\x1bcluster_created_unix_micros\x18\x03 \x01(\x03R\x18clusterCreatedUnixMicros\x12*\n" +
 	"\x11taken_unix_micros\x18\x04 \x01(\x03R\x0ftakenUnixMicros\x12\x1b\n" +
-	"\tonly_node\x18\x05 \x01(\x04R\bonlyNode\"\xd3\x01\n" +
+	"\tonly_node\x18\x05 \x01(\x04R\bonlyNode\"\x8e\x02\n" +
 	"\bKeyspace\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06single\x18\x02 \x01(\bR\x06single\x12\x1a\n" +
@@ -648,7 +656,10 @@ const file_api_archivepb_archive_proto_rawDesc = "" +
 	"\vkeyspace_id\x18\x04 \x01(\x04R\n" +
 	"keyspaceId\x129\n" +
 	"\breplicas\x18\x05 \x03(\v2\x1d.cairn.archive.v1.ReplicaCopyR\breplicas\x12#\n" +
-	"\rmore_replicas\x18\x06 \x01(\x04R\fmoreReplicas\"\xaa\x01\n" +
+	"\rmore_replicas\x18\x06 \x01(\x04R\fmoreReplicas\x129\n" +
+	"\n" +
+	"conversion\x18\a \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
+	"conversion\"\xaa\x01\n" +
 	"\vReplicaCopy\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x14\n" +
 	"\x05start\x18\x02 \x01(\fR\x05start\x12\x10\n" +
@@ -710,22 +721,24 @@ var file_api_archivepb_archive_proto_goTypes = []any{
 	(*Ending)(nil),                  // 5: cairn.archive.v1.Ending
 	(*ExportRequest)(nil),           // 6: cairn.archive.v1.ExportRequest
 	(*ExportResponse)(nil),          // 7: cairn.archive.v1.ExportResponse
-	(*kvpb.LeaseRecord)(nil),        // 8: cairn.kv.v1.LeaseRecord
-	(*rangepb.VersionPosition)(nil), // 9: cairn.range.v1.VersionPosition
-	(*metapb.RangeDescriptor)(nil),  // 10: cairn.meta.v1.RangeDescriptor
+	(metapb.Conversion)(0),          // 8: cairn.meta.v1.Conversion
+	(*kvpb.LeaseRecord)(nil),        // 9: cairn.kv.v1.LeaseRecord
+	(*rangepb.VersionPosition)(nil), // 10: cairn.range.v1.VersionPosition
+	(*metapb.RangeDescriptor)(nil),  // 11: cairn.meta.v1.RangeDescriptor
 }
 var file_api_archivepb_archive_proto_depIdxs = []int32{
 	2,  // 0: cairn.archive.v1.Keyspace.replicas:type_name -> cairn.archive.v1.ReplicaCopy
-	8,  // 1: cairn.archive.v1.Leases.leases:type_name -> cairn.kv.v1.LeaseRecord
-	9,  // 2: cairn.archive.v1.ExportRequest.after:type_name -> cairn.range.v1.VersionPosition
-	10, // 3: cairn.archive.v1.ExportResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	9,  // 4: cairn.archive.v1.ExportResponse.reached:type_name -> cairn.range.v1.VersionPosition
-	8,  // 5: cairn.archive.v1.ExportResponse.leases:type_name -> cairn.kv.v1.LeaseRecord
-	6,  // [6:6] is the sub-list for method output_type
-	6,  // [6:6] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	8,  // 1: cairn.archive.v1.Keyspace.conversion:type_name -> cairn.meta.v1.Conversion
+	9,  // 2: cairn.archive.v1.Leases.leases:type_name -> cairn.kv.v1.LeaseRecord
+	10, // 3: cairn.archive.v1.ExportRequest.after:type_name -> cairn.range.v1.VersionPosition
+	11, // 4: cairn.archive.v1.ExportResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	10, // 5: cairn.archive.v1.ExportResponse.reached:type_name -> cairn.range.v1.VersionPosition
+	9,  // 6: cairn.archive.v1.ExportResponse.leases:type_name -> cairn.kv.v1.LeaseRecord
+	7,  // [7:7] is the sub-list for method output_type
+	7,  // [7:7] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_api_archivepb_archive_proto_init() }

@@ -30,6 +30,7 @@ const (
 	Cluster_NodeStatus_FullMethodName        = "/cairn.cluster.v1.Cluster/NodeStatus"
 	Cluster_CreateKeyspace_FullMethodName    = "/cairn.cluster.v1.Cluster/CreateKeyspace"
 	Cluster_DropKeyspace_FullMethodName      = "/cairn.cluster.v1.Cluster/DropKeyspace"
+	Cluster_ConvertKeyspace_FullMethodName   = "/cairn.cluster.v1.Cluster/ConvertKeyspace"
 	Cluster_ListKeyspaces_FullMethodName     = "/cairn.cluster.v1.Cluster/ListKeyspaces"
 	Cluster_ListRanges_FullMethodName        = "/cairn.cluster.v1.Cluster/ListRanges"
 	Cluster_SplitRange_FullMethodName        = "/cairn.cluster.v1.Cluster/SplitRange"
@@ -82,6 +83,8 @@ type ClusterClient interface {
 	CreateKeyspace(ctx context.Context, in *CreateKeyspaceRequest, opts ...grpc.CallOption) (*CreateKeyspaceResponse, error)
 	// DropKeyspace deletes a keyspace with all its data. A repeated call completes an interrupted one.
 	DropKeyspace(ctx context.Context, in *DropKeyspaceRequest, opts ...grpc.CallOption) (*DropKeyspaceResponse, error)
+	// ConvertKeyspace starts, finishes or reverts the conversion of a single keyspace to a sharded one, while clients use it. It is idempotent.
+	ConvertKeyspace(ctx context.Context, in *ConvertKeyspaceRequest, opts ...grpc.CallOption) (*ConvertKeyspaceResponse, error)
 	ListKeyspaces(ctx context.Context, in *ListKeyspacesRequest, opts ...grpc.CallOption) (*ListKeyspacesResponse, error)
 	// ListRanges returns the descriptors in the range index, which may be older than those of the ranges.
 	ListRanges(ctx context.Context, in *ListRangesRequest, opts ...grpc.CallOption) (*ListRangesResponse, error)
@@ -228,6 +231,16 @@ func (c *clusterClient) DropKeyspace(ctx context.Context, in *DropKeyspaceReques
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DropKeyspaceResponse)
 	err := c.cc.Invoke(ctx, Cluster_DropKeyspace_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) ConvertKeyspace(ctx context.Context, in *ConvertKeyspaceRequest, opts ...grpc.CallOption) (*ConvertKeyspaceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ConvertKeyspaceResponse)
+	err := c.cc.Invoke(ctx, Cluster_ConvertKeyspace_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -572,6 +585,8 @@ type ClusterServer interface {
 	CreateKeyspace(context.Context, *CreateKeyspaceRequest) (*CreateKeyspaceResponse, error)
 	// DropKeyspace deletes a keyspace with all its data. A repeated call completes an interrupted one.
 	DropKeyspace(context.Context, *DropKeyspaceRequest) (*DropKeyspaceResponse, error)
+	// ConvertKeyspace starts, finishes or reverts the conversion of a single keyspace to a sharded one, while clients use it. It is idempotent.
+	ConvertKeyspace(context.Context, *ConvertKeyspaceRequest) (*ConvertKeyspaceResponse, error)
 	ListKeyspaces(context.Context, *ListKeyspacesRequest) (*ListKeyspacesResponse, error)
 	// ListRanges returns the descriptors in the range index, which may be older than those of the ranges.
 	ListRanges(context.Context, *ListRangesRequest) (*ListRangesResponse, error)
@@ -660,6 +675,9 @@ func (UnimplementedClusterServer) CreateKeyspace(context.Context, *CreateKeyspac
 }
 func (UnimplementedClusterServer) DropKeyspace(context.Context, *DropKeyspaceRequest) (*DropKeyspaceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DropKeyspace not implemented")
+}
+func (UnimplementedClusterServer) ConvertKeyspace(context.Context, *ConvertKeyspaceRequest) (*ConvertKeyspaceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ConvertKeyspace not implemented")
 }
 func (UnimplementedClusterServer) ListKeyspaces(context.Context, *ListKeyspacesRequest) (*ListKeyspacesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListKeyspaces not implemented")
@@ -924,6 +942,24 @@ func _Cluster_DropKeyspace_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(ClusterServer).DropKeyspace(ctx, req.(*DropKeyspaceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_ConvertKeyspace_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ConvertKeyspaceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).ConvertKeyspace(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_ConvertKeyspace_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).ConvertKeyspace(ctx, req.(*ConvertKeyspaceRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1446,6 +1482,10 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DropKeyspace",
 			Handler:    _Cluster_DropKeyspace_Handler,
+		},
+		{
+			MethodName: "ConvertKeyspace",
+			Handler:    _Cluster_ConvertKeyspace_Handler,
 		},
 		{
 			MethodName: "ListKeyspaces",

@@ -25,6 +25,55 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type CompareResult int32
+
+const (
+	CompareResult_COMPARE_RESULT_UNSPECIFIED CompareResult = 0 // the range has none of the keys
+	CompareResult_COMPARE_RESULT_HOLDS       CompareResult = 1 // for all keys in the range
+	CompareResult_COMPARE_RESULT_FAILS       CompareResult = 2
+)
+
+// Enum value maps for CompareResult.
+var (
+	CompareResult_name = map[int32]string{
+		0: "COMPARE_RESULT_UNSPECIFIED",
+		1: "COMPARE_RESULT_HOLDS",
+		2: "COMPARE_RESULT_FAILS",
+	}
+	CompareResult_value = map[string]int32{
+		"COMPARE_RESULT_UNSPECIFIED": 0,
+		"COMPARE_RESULT_HOLDS":       1,
+		"COMPARE_RESULT_FAILS":       2,
+	}
+)
+
+func (x CompareResult) Enum() *CompareResult {
+	p := new(CompareResult)
+	*p = x
+	return p
+}
+
+func (x CompareResult) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (CompareResult) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_kvpb_command_proto_enumTypes[0].Descriptor()
+}
+
+func (CompareResult) Type() protoreflect.EnumType {
+	return &file_api_kvpb_command_proto_enumTypes[0]
+}
+
+func (x CompareResult) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use CompareResult.Descriptor instead.
+func (CompareResult) EnumDescriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{0}
+}
+
 type Command struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Microseconds since the cluster was created, by the proposer's clock. In a sharded keyspace, a write gets the revision
@@ -58,6 +107,10 @@ type Command struct {
 	//	*Command_ContinueDelete
 	//	*Command_SetShardLeader
 	//	*Command_ChangeShard
+	//	*Command_TxnPrepare
+	//	*Command_TxnResolve
+	//	*Command_TxnForget
+	//	*Command_Convert
 	Body          isCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -321,6 +374,42 @@ func (x *Command) GetChangeShard() *ChangeShard {
 	return nil
 }
 
+func (x *Command) GetTxnPrepare() *TxnPrepare {
+	if x != nil {
+		if x, ok := x.Body.(*Command_TxnPrepare); ok {
+			return x.TxnPrepare
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetTxnResolve() *TxnResolve {
+	if x != nil {
+		if x, ok := x.Body.(*Command_TxnResolve); ok {
+			return x.TxnResolve
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetTxnForget() *TxnForget {
+	if x != nil {
+		if x, ok := x.Body.(*Command_TxnForget); ok {
+			return x.TxnForget
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetConvert() *Convert {
+	if x != nil {
+		if x, ok := x.Body.(*Command_Convert); ok {
+			return x.Convert
+		}
+	}
+	return nil
+}
+
 type isCommand_Body interface {
 	isCommand_Body()
 }
@@ -417,6 +506,22 @@ type Command_ChangeShard struct {
 	ChangeShard *ChangeShard `protobuf:"bytes,32,opt,name=change_shard,json=changeShard,proto3,oneof"`
 }
 
+type Command_TxnPrepare struct {
+	TxnPrepare *TxnPrepare `protobuf:"bytes,33,opt,name=txn_prepare,json=txnPrepare,proto3,oneof"`
+}
+
+type Command_TxnResolve struct {
+	TxnResolve *TxnResolve `protobuf:"bytes,34,opt,name=txn_resolve,json=txnResolve,proto3,oneof"`
+}
+
+type Command_TxnForget struct {
+	TxnForget *TxnForget `protobuf:"bytes,35,opt,name=txn_forget,json=txnForget,proto3,oneof"`
+}
+
+type Command_Convert struct {
+	Convert *Convert `protobuf:"bytes,36,opt,name=convert,proto3,oneof"`
+}
+
 func (*Command_Put) isCommand_Body() {}
 
 func (*Command_DeleteRange) isCommand_Body() {}
@@ -462,6 +567,14 @@ func (*Command_ContinueDelete) isCommand_Body() {}
 func (*Command_SetShardLeader) isCommand_Body() {}
 
 func (*Command_ChangeShard) isCommand_Body() {}
+
+func (*Command_TxnPrepare) isCommand_Body() {}
+
+func (*Command_TxnResolve) isCommand_Body() {}
+
+func (*Command_TxnForget) isCommand_Body() {}
+
+func (*Command_Convert) isCommand_Body() {}
 
 // BulkDelete is a deletion that exceeds delete_bytes. It took effect at `revision`, as a whole; later entries write the
 // remaining tombstones. Until then readers synthesize them from this record (kv/eval/bulk.go).
@@ -2181,10 +2294,11 @@ func (x *LeaseRevoke) GetDetached() []*LeaseSpan {
 
 type LeaseRevokeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Revision      int64                  `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"` // of the range after the command
-	Lease         *LeaseRecord           `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`        // after the command, or before it if the lease has ended
-	Ended         bool                   `protobuf:"varint,3,opt,name=ended,proto3" json:"ended,omitempty"`       // false: the lease is ending. Detach it in its spans, then revoke it again with these
-	Deleted       int64                  `protobuf:"varint,4,opt,name=deleted,proto3" json:"deleted,omitempty"`   // number of deleted keys, without those of a BulkDelete
+	Revision      int64                  `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`                          // of the range after the command
+	Lease         *LeaseRecord           `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`                                 // after the command, or before it if the lease has ended
+	Ended         bool                   `protobuf:"varint,3,opt,name=ended,proto3" json:"ended,omitempty"`                                // false: the lease is ending. Detach it in its spans, then revoke it again with these
+	Deleted       int64                  `protobuf:"varint,4,opt,name=deleted,proto3" json:"deleted,omitempty"`                            // number of deleted keys, without those of a BulkDelete
+	AnchorEmpty   bool                   `protobuf:"varint,5,opt,name=anchor_empty,json=anchorEmpty,proto3" json:"anchor_empty,omitempty"` // the lease is ending, and has no keys in its anchor range
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2245,6 +2359,13 @@ func (x *LeaseRevokeResponse) GetDeleted() int64 {
 		return x.Deleted
 	}
 	return 0
+}
+
+func (x *LeaseRevokeResponse) GetAnchorEmpty() bool {
+	if x != nil {
+		return x.AnchorEmpty
+	}
+	return false
 }
 
 // LeaseAddSpan records, in a lease's anchor range, that another range may have keys of the lease.
@@ -2473,6 +2594,7 @@ type LeaseDetach struct {
 	Key             []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // any key of the range
 	Id              int64                  `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
 	GrantedRevision int64                  `protobuf:"varint,3,opt,name=granted_revision,json=grantedRevision,proto3" json:"granted_revision,omitempty"`
+	Within          *LeaseSpan             `protobuf:"bytes,4,opt,name=within,proto3" json:"within,omitempty"` // if set, the command is refused unless the range contains all of this span
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -2526,6 +2648,13 @@ func (x *LeaseDetach) GetGrantedRevision() int64 {
 		return x.GrantedRevision
 	}
 	return 0
+}
+
+func (x *LeaseDetach) GetWithin() *LeaseSpan {
+	if x != nil {
+		return x.Within
+	}
+	return nil
 }
 
 type LeaseDetachResponse struct {
@@ -2774,11 +2903,833 @@ func (x *ChangeShardResponse) GetDescriptor_() *metapb.RangeDescriptor {
 	return nil
 }
 
+// TxnID identifies one attempt of a transaction over several ranges (RFC 18).
+type TxnID struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Node          uint64                 `protobuf:"varint,1,opt,name=node,proto3" json:"node,omitempty"` // the coordinator
+	Seq           uint64                 `protobuf:"varint,2,opt,name=seq,proto3" json:"seq,omitempty"`   // unique on that node, across restarts
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TxnID) Reset() {
+	*x = TxnID{}
+	mi := &file_api_kvpb_command_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TxnID) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TxnID) ProtoMessage() {}
+
+func (x *TxnID) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TxnID.ProtoReflect.Descriptor instead.
+func (*TxnID) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{44}
+}
+
+func (x *TxnID) GetNode() uint64 {
+	if x != nil {
+		return x.Node
+	}
+	return 0
+}
+
+func (x *TxnID) GetSeq() uint64 {
+	if x != nil {
+		return x.Seq
+	}
+	return 0
+}
+
+// TxnPrepare locks the keys of a transaction in one range, and evaluates its comparisons. It must be applied at most once. The other ranges get theirs
+// after the anchor range has applied its own.
+type TxnPrepare struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Id     *TxnID                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Anchor []byte                 `protobuf:"bytes,2,opt,name=anchor,proto3" json:"anchor,omitempty"` // `start` of the first part. Its range decides the outcome
+	Start  []byte                 `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`   // the range must contain all of [start, end)
+	End    []byte                 `protobuf:"bytes,4,opt,name=end,proto3" json:"end,omitempty"`       // empty: the end of the keyspace
+	// etcdserverpb.TxnRequest with the comparisons and operations of all branches, in `compare` and `success`, cut to [start, end). Those outside of it are
+	// empty, so that positions are the same in all ranges.
+	Part   []byte       `protobuf:"bytes,5,opt,name=part,proto3" json:"part,omitempty"`
+	Detach *LeaseDetach `protobuf:"bytes,6,opt,name=detach,proto3" json:"detach,omitempty"` // set if the transaction deletes the keys of an ending lease
+	// The transaction has locks in earlier ranges only, so it can wait for any other without a deadlock.
+	InOrder        bool  `protobuf:"varint,7,opt,name=in_order,json=inOrder,proto3" json:"in_order,omitempty"`
+	PatienceMicros int64 `protobuf:"varint,8,opt,name=patience_micros,json=patienceMicros,proto3" json:"patience_micros,omitempty"` // age of the intent at which the range asks the anchor range for the outcome
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *TxnPrepare) Reset() {
+	*x = TxnPrepare{}
+	mi := &file_api_kvpb_command_proto_msgTypes[45]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TxnPrepare) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TxnPrepare) ProtoMessage() {}
+
+func (x *TxnPrepare) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[45]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TxnPrepare.ProtoReflect.Descriptor instead.
+func (*TxnPrepare) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{45}
+}
+
+func (x *TxnPrepare) GetId() *TxnID {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
+func (x *TxnPrepare) GetAnchor() []byte {
+	if x != nil {
+		return x.Anchor
+	}
+	return nil
+}
+
+func (x *TxnPrepare) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *TxnPrepare) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *TxnPrepare) GetPart() []byte {
+	if x != nil {
+		return x.Part
+	}
+	return nil
+}
+
+func (x *TxnPrepare) GetDetach() *LeaseDetach {
+	if x != nil {
+		return x.Detach
+	}
+	return nil
+}
+
+func (x *TxnPrepare) GetInOrder() bool {
+	if x != nil {
+		return x.InOrder
+	}
+	return false
+}
+
+func (x *TxnPrepare) GetPatienceMicros() int64 {
+	if x != nil {
+		return x.PatienceMicros
+	}
+	return 0
+}
+
+type TxnPrepareResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Ceiling       int64                  `protobuf:"varint,1,opt,name=ceiling,proto3" json:"ceiling,omitempty"`                                         // of the intent; 0: not prepared
+	Busy          bool                   `protobuf:"varint,2,opt,name=busy,proto3" json:"busy,omitempty"`                                               // not prepared, because another transaction is
+	Compares      []CompareResult        `protobuf:"varint,3,rep,packed,name=compares,proto3,enum=cairn.kv.v1.CompareResult" json:"compares,omitempty"` // by position
+	Refusals      []*TxnRefusal          `protobuf:"bytes,4,rep,name=refusals,proto3" json:"refusals,omitempty"`                                        // operations that cannot be executed
+	Lease         *LeaseRecord           `protobuf:"bytes,5,opt,name=lease,proto3" json:"lease,omitempty"`                                              // with `detach`, if the lease is anchored in this range
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TxnPrepareResponse) Reset() {
+	*x = TxnPrepareResponse{}
+	mi := &file_api_kvpb_command_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TxnPrepareResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TxnPrepareResponse) ProtoMessage() {}
+
+func (x *TxnPrepareResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TxnPrepareResponse.ProtoReflect.Descriptor instead.
+func (*TxnPrepareResponse) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{46}
+}
+
+func (x *TxnPrepareResponse) GetCeiling() int64 {
+	if x != nil {
+		return x.Ceiling
+	}
+	return 0
+}
+
+func (x *TxnPrepareResponse) GetBusy() bool {
+	if x != nil {
+		return x.Busy
+	}
+	return false
+}
+
+func (x *TxnPrepareResponse) GetCompares() []CompareResult {
+	if x != nil {
+		return x.Compares
+	}
+	return nil
+}
+
+func (x *TxnPrepareResponse) GetRefusals() []*TxnRefusal {
+	if x != nil {
+		return x.Refusals
+	}
+	return nil
+}
+
+func (x *TxnPrepareResponse) GetLease() *LeaseRecord {
+	if x != nil {
+		return x.Lease
+	}
+	return nil
+}
+
+type TxnRefusal struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Op            uint32                 `protobuf:"varint,1,opt,name=op,proto3" json:"op,omitempty"`          // position
+	Message       string                 `protobuf:"bytes,2,opt,name=message,proto3" json:"message,omitempty"` // of etcd's error
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TxnRefusal) Reset() {
+	*x = TxnRefusal{}
+	mi := &file_api_kvpb_command_proto_msgTypes[47]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TxnRefusal) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TxnRefusal) ProtoMessage() {}
+
+func (x *TxnRefusal) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[47]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TxnRefusal.ProtoReflect.Descriptor instead.
+func (*TxnRefusal) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{47}
+}
+
+func (x *TxnRefusal) GetOp() uint32 {
+	if x != nil {
+		return x.Op
+	}
+	return 0
+}
+
+func (x *TxnRefusal) GetMessage() string {
+	if x != nil {
+		return x.Message
+	}
+	return ""
+}
+
+// TxnIntent is a transaction that a range has prepared and not resolved. A range has at most one.
+type TxnIntent struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Prepare       *TxnPrepare            `protobuf:"bytes,1,opt,name=prepare,proto3" json:"prepare,omitempty"`
+	Ceiling       int64                  `protobuf:"varint,2,opt,name=ceiling,proto3" json:"ceiling,omitempty"` // the range's revision stays below it, and the transaction's revision is not below it
+	Locks         []*TxnLock             `protobuf:"bytes,3,rep,name=locks,proto3" json:"locks,omitempty"`
+	Leases        []int64                `protobuf:"varint,4,rep,packed,name=leases,proto3" json:"leases,omitempty"` // to which the transaction may attach keys
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TxnIntent) Reset() {
+	*x = TxnIntent{}
+	mi := &file_api_kvpb_command_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TxnIntent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TxnIntent) ProtoMessage() {}
+
+func (x *TxnIntent) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TxnIntent.ProtoReflect.Descriptor instead.
+func (*TxnIntent) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{48}
+}
+
+func (x *TxnIntent) GetPrepare() *TxnPrepare {
+	if x != nil {
+		return x.Prepare
+	}
+	return nil
+}
+
+func (x *TxnIntent) GetCeiling() int64 {
+	if x != nil {
+		return x.Ceiling
+	}
+	return 0
+}
+
+func (x *TxnIntent) GetLocks() []*TxnLock {
+	if x != nil {
+		return x.Locks
+	}
+	return nil
+}
+
+func (x *TxnIntent) GetLeases() []int64 {
+	if x != nil {
+		return x.Leases
+	}
+	return nil
+}
+
+type TxnLock struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Start         []byte                 `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
+	End           []byte                 `protobuf:"bytes,2,opt,name=end,proto3" json:"end,omitempty"` // exclusive; empty: the end of the keyspace
+	Write         bool                   `protobuf:"varint,3,opt,name=write,proto3" json:"write,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TxnLock) Reset() {
+	*x = TxnLock{}
+	mi := &file_api_kvpb_command_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TxnLock) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TxnLock) ProtoMessage() {}
+
+func (x *TxnLock) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TxnLock.ProtoReflect.Descriptor instead.
+func (*TxnLock) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *TxnLock) GetStart() []byte {
+	if x != nil {
+		return x.Start
+	}
+	return nil
+}
+
+func (x *TxnLock) GetEnd() []byte {
+	if x != nil {
+		return x.End
+	}
+	return nil
+}
+
+func (x *TxnLock) GetWrite() bool {
+	if x != nil {
+		return x.Write
+	}
+	return false
+}
+
+// TxnOutcome is the decision to commit a transaction.
+type TxnOutcome struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Revision      int64                  `protobuf:"varint,1,opt,name=revision,proto3" json:"revision,omitempty"`
+	Ops           []uint32               `protobuf:"varint,2,rep,packed,name=ops,proto3" json:"ops,omitempty"` // positions of the operations to execute, in order
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TxnOutcome) Reset() {
+	*x = TxnOutcome{}
+	mi := &file_api_kvpb_command_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TxnOutcome) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TxnOutcome) ProtoMessage() {}
+
+func (x *TxnOutcome) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TxnOutcome.ProtoReflect.Descriptor instead.
+func (*TxnOutcome) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *TxnOutcome) GetRevision() int64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *TxnOutcome) GetOps() []uint32 {
+	if x != nil {
+		return x.Ops
+	}
+	return nil
+}
+
+// TxnResolve executes or discards the intent of a transaction. It has no effect if the range does not have that intent.
+type TxnResolve struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            *TxnID                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`         // `start` of the part
+	Outcome       *TxnOutcome            `protobuf:"bytes,3,opt,name=outcome,proto3" json:"outcome,omitempty"` // unset: abort
+	Others        [][]byte               `protobuf:"bytes,4,rep,name=others,proto3" json:"others,omitempty"`   // for the commit in the anchor range: `start` of the other parts. The range then stores a record
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TxnResolve) Reset() {
+	*x = TxnResolve{}
+	mi := &file_api_kvpb_command_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TxnResolve) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TxnResolve) ProtoMessage() {}
+
+func (x *TxnResolve) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TxnResolve.ProtoReflect.Descriptor instead.
+func (*TxnResolve) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *TxnResolve) GetId() *TxnID {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
+func (x *TxnResolve) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *TxnResolve) GetOutcome() *TxnOutcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return nil
+}
+
+func (x *TxnResolve) GetOthers() [][]byte {
+	if x != nil {
+		return x.Others
+	}
+	return nil
+}
+
+type TxnResolveResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Resolved      bool                   `protobuf:"varint,1,opt,name=resolved,proto3" json:"resolved,omitempty"`  // by this command
+	Responses     []byte                 `protobuf:"bytes,2,opt,name=responses,proto3" json:"responses,omitempty"` // etcdserverpb.TxnResponse, with a response for each of outcome.ops
+	Recorded      *TxnOutcome            `protobuf:"bytes,3,opt,name=recorded,proto3" json:"recorded,omitempty"`   // set if the range has the record of the transaction
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TxnResolveResponse) Reset() {
+	*x = TxnResolveResponse{}
+	mi := &file_api_kvpb_command_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TxnResolveResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TxnResolveResponse) ProtoMessage() {}
+
+func (x *TxnResolveResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TxnResolveResponse.ProtoReflect.Descriptor instead.
+func (*TxnResolveResponse) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *TxnResolveResponse) GetResolved() bool {
+	if x != nil {
+		return x.Resolved
+	}
+	return false
+}
+
+func (x *TxnResolveResponse) GetResponses() []byte {
+	if x != nil {
+		return x.Responses
+	}
+	return nil
+}
+
+func (x *TxnResolveResponse) GetRecorded() *TxnOutcome {
+	if x != nil {
+		return x.Recorded
+	}
+	return nil
+}
+
+// TxnRecords are the committed transactions of an anchor range that other ranges may not have resolved. Each is stored as the command that committed it,
+// and follows its key through splits and merges.
+type TxnRecords struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Records       []*TxnResolve          `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TxnRecords) Reset() {
+	*x = TxnRecords{}
+	mi := &file_api_kvpb_command_proto_msgTypes[53]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TxnRecords) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TxnRecords) ProtoMessage() {}
+
+func (x *TxnRecords) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[53]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TxnRecords.ProtoReflect.Descriptor instead.
+func (*TxnRecords) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{53}
+}
+
+func (x *TxnRecords) GetRecords() []*TxnResolve {
+	if x != nil {
+		return x.Records
+	}
+	return nil
+}
+
+// TxnForget deletes the record of a transaction, after all of its ranges have resolved it.
+type TxnForget struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            *TxnID                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Key           []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"` // of the record
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TxnForget) Reset() {
+	*x = TxnForget{}
+	mi := &file_api_kvpb_command_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TxnForget) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TxnForget) ProtoMessage() {}
+
+func (x *TxnForget) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TxnForget.ProtoReflect.Descriptor instead.
+func (*TxnForget) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *TxnForget) GetId() *TxnID {
+	if x != nil {
+		return x.Id
+	}
+	return nil
+}
+
+func (x *TxnForget) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+type TxnForgetResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TxnForgetResponse) Reset() {
+	*x = TxnForgetResponse{}
+	mi := &file_api_kvpb_command_proto_msgTypes[55]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TxnForgetResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TxnForgetResponse) ProtoMessage() {}
+
+func (x *TxnForgetResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[55]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TxnForgetResponse.ProtoReflect.Descriptor instead.
+func (*TxnForgetResponse) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{55}
+}
+
+// Convert takes the only range of a single keyspace to the next or previous stage of its conversion. It has no effect if the range is at that stage, and is
+// rejected once the conversion is finished.
+type Convert struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	To            metapb.Conversion      `protobuf:"varint,1,opt,name=to,proto3,enum=cairn.meta.v1.Conversion" json:"to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Convert) Reset() {
+	*x = Convert{}
+	mi := &file_api_kvpb_command_proto_msgTypes[56]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Convert) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Convert) ProtoMessage() {}
+
+func (x *Convert) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[56]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Convert.ProtoReflect.Descriptor instead.
+func (*Convert) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{56}
+}
+
+func (x *Convert) GetTo() metapb.Conversion {
+	if x != nil {
+		return x.To
+	}
+	return metapb.Conversion(0)
+}
+
+type ConvertResponse struct {
+	state         protoimpl.MessageState  `protogen:"open.v1"`
+	Descriptor_   *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"` // after the command
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConvertResponse) Reset() {
+	*x = ConvertResponse{}
+	mi := &file_api_kvpb_command_proto_msgTypes[57]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConvertResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConvertResponse) ProtoMessage() {}
+
+func (x *ConvertResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_kvpb_command_proto_msgTypes[57]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConvertResponse.ProtoReflect.Descriptor instead.
+func (*ConvertResponse) Descriptor() ([]byte, []int) {
+	return file_api_kvpb_command_proto_rawDescGZIP(), []int{57}
+}
+
+func (x *ConvertResponse) GetDescriptor_() *metapb.RangeDescriptor {
+	if x != nil {
+		return x.Descriptor_
+	}
+	return nil
+}
+
 var File_api_kvpb_command_proto protoreflect.FileDescriptor
 
 const file_api_kvpb_command_proto_rawDesc = "" +
 	"\n" +
-	"\x16api/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\"\x81\v\n" +
+	"\x16api/kvpb/command.proto\x12\vcairn.kv.v1\x1a\x15api/metapb/meta.proto\"\xe4\f\n" +
 	"\aCommand\x12\x1d\n" +
 	"\n" +
 	"now_micros\x18\x01 \x01(\x03R\tnowMicros\x12!\n" +
@@ -2810,7 +3761,14 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\x14unpublish_descriptor\x18\x1d \x01(\v2 .cairn.kv.v1.UnpublishDescriptorH\x00R\x13unpublishDescriptor\x12F\n" +
 	"\x0fcontinue_delete\x18\x1e \x01(\v2\x1b.cairn.kv.v1.ContinueDeleteH\x00R\x0econtinueDelete\x12G\n" +
 	"\x10set_shard_leader\x18\x1f \x01(\v2\x1b.cairn.kv.v1.SetShardLeaderH\x00R\x0esetShardLeader\x12=\n" +
-	"\fchange_shard\x18  \x01(\v2\x18.cairn.kv.v1.ChangeShardH\x00R\vchangeShardB\x06\n" +
+	"\fchange_shard\x18  \x01(\v2\x18.cairn.kv.v1.ChangeShardH\x00R\vchangeShard\x12:\n" +
+	"\vtxn_prepare\x18! \x01(\v2\x17.cairn.kv.v1.TxnPrepareH\x00R\n" +
+	"txnPrepare\x12:\n" +
+	"\vtxn_resolve\x18\" \x01(\v2\x17.cairn.kv.v1.TxnResolveH\x00R\n" +
+	"txnResolve\x127\n" +
+	"\n" +
+	"txn_forget\x18# \x01(\v2\x16.cairn.kv.v1.TxnForgetH\x00R\ttxnForget\x120\n" +
+	"\aconvert\x18$ \x01(\v2\x14.cairn.kv.v1.ConvertH\x00R\aconvertB\x06\n" +
 	"\x04body\"\xda\x01\n" +
 	"\n" +
 	"BulkDelete\x12\x1a\n" +
@@ -2930,12 +3888,13 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\x03R\x02id\x12)\n" +
 	"\x10granted_revision\x18\x02 \x01(\x03R\x0fgrantedRevision\x12\x14\n" +
 	"\x05begin\x18\x03 \x01(\bR\x05begin\x122\n" +
-	"\bdetached\x18\x04 \x03(\v2\x16.cairn.kv.v1.LeaseSpanR\bdetached\"\x91\x01\n" +
+	"\bdetached\x18\x04 \x03(\v2\x16.cairn.kv.v1.LeaseSpanR\bdetached\"\xb4\x01\n" +
 	"\x13LeaseRevokeResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12.\n" +
 	"\x05lease\x18\x02 \x01(\v2\x18.cairn.kv.v1.LeaseRecordR\x05lease\x12\x14\n" +
 	"\x05ended\x18\x03 \x01(\bR\x05ended\x12\x18\n" +
-	"\adeleted\x18\x04 \x01(\x03R\adeleted\"J\n" +
+	"\adeleted\x18\x04 \x01(\x03R\adeleted\x12!\n" +
+	"\fanchor_empty\x18\x05 \x01(\bR\vanchorEmpty\"J\n" +
 	"\fLeaseAddSpan\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x03R\x02id\x12*\n" +
 	"\x04span\x18\x02 \x01(\v2\x16.cairn.kv.v1.LeaseSpanR\x04span\"F\n" +
@@ -2948,11 +3907,12 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\x11observed_revision\x18\x04 \x01(\x03R\x10observedRevision\x12*\n" +
 	"\x04span\x18\x05 \x01(\v2\x16.cairn.kv.v1.LeaseSpanR\x04span\"1\n" +
 	"\x13LeaseAttachResponse\x12\x1a\n" +
-	"\battached\x18\x01 \x01(\bR\battached\"Z\n" +
+	"\battached\x18\x01 \x01(\bR\battached\"\x8a\x01\n" +
 	"\vLeaseDetach\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x03R\x02id\x12)\n" +
-	"\x10granted_revision\x18\x03 \x01(\x03R\x0fgrantedRevision\"w\n" +
+	"\x10granted_revision\x18\x03 \x01(\x03R\x0fgrantedRevision\x12.\n" +
+	"\x06within\x18\x04 \x01(\v2\x16.cairn.kv.v1.LeaseSpanR\x06within\"w\n" +
 	"\x13LeaseDetachResponse\x12\x1a\n" +
 	"\brevision\x18\x01 \x01(\x03R\brevision\x12*\n" +
 	"\x04span\x18\x02 \x01(\v2\x16.cairn.kv.v1.LeaseSpanR\x04span\x12\x18\n" +
@@ -2972,7 +3932,70 @@ const file_api_kvpb_command_proto_rawDesc = "" +
 	"\x13ChangeShardResponse\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
-	"descriptorB#Z!github.com/cairndb/cairn/api/kvpbb\x06proto3"
+	"descriptor\"-\n" +
+	"\x05TxnID\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x10\n" +
+	"\x03seq\x18\x02 \x01(\x04R\x03seq\"\xfa\x01\n" +
+	"\n" +
+	"TxnPrepare\x12\"\n" +
+	"\x02id\x18\x01 \x01(\v2\x12.cairn.kv.v1.TxnIDR\x02id\x12\x16\n" +
+	"\x06anchor\x18\x02 \x01(\fR\x06anchor\x12\x14\n" +
+	"\x05start\x18\x03 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x04 \x01(\fR\x03end\x12\x12\n" +
+	"\x04part\x18\x05 \x01(\fR\x04part\x120\n" +
+	"\x06detach\x18\x06 \x01(\v2\x18.cairn.kv.v1.LeaseDetachR\x06detach\x12\x19\n" +
+	"\bin_order\x18\a \x01(\bR\ainOrder\x12'\n" +
+	"\x0fpatience_micros\x18\b \x01(\x03R\x0epatienceMicros\"\xdf\x01\n" +
+	"\x12TxnPrepareResponse\x12\x18\n" +
+	"\aceiling\x18\x01 \x01(\x03R\aceiling\x12\x12\n" +
+	"\x04busy\x18\x02 \x01(\bR\x04busy\x126\n" +
+	"\bcompares\x18\x03 \x03(\x0e2\x1a.cairn.kv.v1.CompareResultR\bcompares\x123\n" +
+	"\brefusals\x18\x04 \x03(\v2\x17.cairn.kv.v1.TxnRefusalR\brefusals\x12.\n" +
+	"\x05lease\x18\x05 \x01(\v2\x18.cairn.kv.v1.LeaseRecordR\x05lease\"6\n" +
+	"\n" +
+	"TxnRefusal\x12\x0e\n" +
+	"\x02op\x18\x01 \x01(\rR\x02op\x12\x18\n" +
+	"\amessage\x18\x02 \x01(\tR\amessage\"\x9c\x01\n" +
+	"\tTxnIntent\x121\n" +
+	"\aprepare\x18\x01 \x01(\v2\x17.cairn.kv.v1.TxnPrepareR\aprepare\x12\x18\n" +
+	"\aceiling\x18\x02 \x01(\x03R\aceiling\x12*\n" +
+	"\x05locks\x18\x03 \x03(\v2\x14.cairn.kv.v1.TxnLockR\x05locks\x12\x16\n" +
+	"\x06leases\x18\x04 \x03(\x03R\x06leases\"G\n" +
+	"\aTxnLock\x12\x14\n" +
+	"\x05start\x18\x01 \x01(\fR\x05start\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\fR\x03end\x12\x14\n" +
+	"\x05write\x18\x03 \x01(\bR\x05write\":\n" +
+	"\n" +
+	"TxnOutcome\x12\x1a\n" +
+	"\brevision\x18\x01 \x01(\x03R\brevision\x12\x10\n" +
+	"\x03ops\x18\x02 \x03(\rR\x03ops\"\x8d\x01\n" +
+	"\n" +
+	"TxnResolve\x12\"\n" +
+	"\x02id\x18\x01 \x01(\v2\x12.cairn.kv.v1.TxnIDR\x02id\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x121\n" +
+	"\aoutcome\x18\x03 \x01(\v2\x17.cairn.kv.v1.TxnOutcomeR\aoutcome\x12\x16\n" +
+	"\x06others\x18\x04 \x03(\fR\x06others\"\x83\x01\n" +
+	"\x12TxnResolveResponse\x12\x1a\n" +
+	"\bresolved\x18\x01 \x01(\bR\bresolved\x12\x1c\n" +
+	"\tresponses\x18\x02 \x01(\fR\tresponses\x123\n" +
+	"\brecorded\x18\x03 \x01(\v2\x17.cairn.kv.v1.TxnOutcomeR\brecorded\"?\n" +
+	"\n" +
+	"TxnRecords\x121\n" +
+	"\arecords\x18\x01 \x03(\v2\x17.cairn.kv.v1.TxnResolveR\arecords\"A\n" +
+	"\tTxnForget\x12\"\n" +
+	"\x02id\x18\x01 \x01(\v2\x12.cairn.kv.v1.TxnIDR\x02id\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\"\x13\n" +
+	"\x11TxnForgetResponse\"4\n" +
+	"\aConvert\x12)\n" +
+	"\x02to\x18\x01 \x01(\x0e2\x19.cairn.meta.v1.ConversionR\x02to\"Q\n" +
+	"\x0fConvertResponse\x12>\n" +
+	"\n" +
+	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
+	"descriptor*c\n" +
+	"\rCompareResult\x12\x1e\n" +
+	"\x1aCOMPARE_RESULT_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14COMPARE_RESULT_HOLDS\x10\x01\x12\x18\n" +
+	"\x14COMPARE_RESULT_FAILS\x10\x02B#Z!github.com/cairndb/cairn/api/kvpbb\x06proto3"
 
 var (
 	file_api_kvpb_command_proto_rawDescOnce sync.Once
@@ -2986,109 +4009,145 @@ func file_api_kvpb_command_proto_rawDescGZIP() []byte {
 	return file_api_kvpb_command_proto_rawDescData
 }
 
-var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
+var file_api_kvpb_command_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_api_kvpb_command_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_api_kvpb_command_proto_goTypes = []any{
-	(*Command)(nil),                     // 0: cairn.kv.v1.Command
-	(*BulkDelete)(nil),                  // 1: cairn.kv.v1.BulkDelete
-	(*BulkDeletes)(nil),                 // 2: cairn.kv.v1.BulkDeletes
-	(*ContinueDelete)(nil),              // 3: cairn.kv.v1.ContinueDelete
-	(*ChangeReplicas)(nil),              // 4: cairn.kv.v1.ChangeReplicas
-	(*Split)(nil),                       // 5: cairn.kv.v1.Split
-	(*SplitResponse)(nil),               // 6: cairn.kv.v1.SplitResponse
-	(*Freeze)(nil),                      // 7: cairn.kv.v1.Freeze
-	(*FreezeResponse)(nil),              // 8: cairn.kv.v1.FreezeResponse
-	(*FrozenRange)(nil),                 // 9: cairn.kv.v1.FrozenRange
-	(*Merge)(nil),                       // 10: cairn.kv.v1.Merge
-	(*MergeResponse)(nil),               // 11: cairn.kv.v1.MergeResponse
-	(*AbortMerge)(nil),                  // 12: cairn.kv.v1.AbortMerge
-	(*AbortMergeResponse)(nil),          // 13: cairn.kv.v1.AbortMergeResponse
-	(*Unfreeze)(nil),                    // 14: cairn.kv.v1.Unfreeze
-	(*UnfreezeResponse)(nil),            // 15: cairn.kv.v1.UnfreezeResponse
-	(*Subsumed)(nil),                    // 16: cairn.kv.v1.Subsumed
-	(*SubsumedResponse)(nil),            // 17: cairn.kv.v1.SubsumedResponse
-	(*BumpRevision)(nil),                // 18: cairn.kv.v1.BumpRevision
-	(*BumpRevisionResponse)(nil),        // 19: cairn.kv.v1.BumpRevisionResponse
-	(*PublishDescriptor)(nil),           // 20: cairn.kv.v1.PublishDescriptor
-	(*PublishDescriptorResponse)(nil),   // 21: cairn.kv.v1.PublishDescriptorResponse
-	(*PublishDescriptors)(nil),          // 22: cairn.kv.v1.PublishDescriptors
-	(*PublishDescriptorsResponse)(nil),  // 23: cairn.kv.v1.PublishDescriptorsResponse
-	(*UnpublishDescriptor)(nil),         // 24: cairn.kv.v1.UnpublishDescriptor
-	(*UnpublishDescriptorResponse)(nil), // 25: cairn.kv.v1.UnpublishDescriptorResponse
-	(*ChangeReplicasResponse)(nil),      // 26: cairn.kv.v1.ChangeReplicasResponse
-	(*LeaseGrant)(nil),                  // 27: cairn.kv.v1.LeaseGrant
-	(*LeaseGrantResponse)(nil),          // 28: cairn.kv.v1.LeaseGrantResponse
-	(*LeaseRecord)(nil),                 // 29: cairn.kv.v1.LeaseRecord
-	(*LeaseSpan)(nil),                   // 30: cairn.kv.v1.LeaseSpan
-	(*LeaseAttachment)(nil),             // 31: cairn.kv.v1.LeaseAttachment
-	(*LeaseRevoke)(nil),                 // 32: cairn.kv.v1.LeaseRevoke
-	(*LeaseRevokeResponse)(nil),         // 33: cairn.kv.v1.LeaseRevokeResponse
-	(*LeaseAddSpan)(nil),                // 34: cairn.kv.v1.LeaseAddSpan
-	(*LeaseAddSpanResponse)(nil),        // 35: cairn.kv.v1.LeaseAddSpanResponse
-	(*LeaseAttach)(nil),                 // 36: cairn.kv.v1.LeaseAttach
-	(*LeaseAttachResponse)(nil),         // 37: cairn.kv.v1.LeaseAttachResponse
-	(*LeaseDetach)(nil),                 // 38: cairn.kv.v1.LeaseDetach
-	(*LeaseDetachResponse)(nil),         // 39: cairn.kv.v1.LeaseDetachResponse
-	(*SetShardLeader)(nil),              // 40: cairn.kv.v1.SetShardLeader
-	(*SetShardLeaderResponse)(nil),      // 41: cairn.kv.v1.SetShardLeaderResponse
-	(*ChangeShard)(nil),                 // 42: cairn.kv.v1.ChangeShard
-	(*ChangeShardResponse)(nil),         // 43: cairn.kv.v1.ChangeShardResponse
-	(*metapb.RangeDescriptor)(nil),      // 44: cairn.meta.v1.RangeDescriptor
-	(*metapb.ShardLeader)(nil),          // 45: cairn.meta.v1.ShardLeader
+	(CompareResult)(0),                  // 0: cairn.kv.v1.CompareResult
+	(*Command)(nil),                     // 1: cairn.kv.v1.Command
+	(*BulkDelete)(nil),                  // 2: cairn.kv.v1.BulkDelete
+	(*BulkDeletes)(nil),                 // 3: cairn.kv.v1.BulkDeletes
+	(*ContinueDelete)(nil),              // 4: cairn.kv.v1.ContinueDelete
+	(*ChangeReplicas)(nil),              // 5: cairn.kv.v1.ChangeReplicas
+	(*Split)(nil),                       // 6: cairn.kv.v1.Split
+	(*SplitResponse)(nil),               // 7: cairn.kv.v1.SplitResponse
+	(*Freeze)(nil),                      // 8: cairn.kv.v1.Freeze
+	(*FreezeResponse)(nil),              // 9: cairn.kv.v1.FreezeResponse
+	(*FrozenRange)(nil),                 // 10: cairn.kv.v1.FrozenRange
+	(*Merge)(nil),                       // 11: cairn.kv.v1.Merge
+	(*MergeResponse)(nil),               // 12: cairn.kv.v1.MergeResponse
+	(*AbortMerge)(nil),                  // 13: cairn.kv.v1.AbortMerge
+	(*AbortMergeResponse)(nil),          // 14: cairn.kv.v1.AbortMergeResponse
+	(*Unfreeze)(nil),                    // 15: cairn.kv.v1.Unfreeze
+	(*UnfreezeResponse)(nil),            // 16: cairn.kv.v1.UnfreezeResponse
+	(*Subsumed)(nil),                    // 17: cairn.kv.v1.Subsumed
+	(*SubsumedResponse)(nil),            // 18: cairn.kv.v1.SubsumedResponse
+	(*BumpRevision)(nil),                // 19: cairn.kv.v1.BumpRevision
+	(*BumpRevisionResponse)(nil),        // 20: cairn.kv.v1.BumpRevisionResponse
+	(*PublishDescriptor)(nil),           // 21: cairn.kv.v1.PublishDescriptor
+	(*PublishDescriptorResponse)(nil),   // 22: cairn.kv.v1.PublishDescriptorResponse
+	(*PublishDescriptors)(nil),          // 23: cairn.kv.v1.PublishDescriptors
+	(*PublishDescriptorsResponse)(nil),  // 24: cairn.kv.v1.PublishDescriptorsResponse
+	(*UnpublishDescriptor)(nil),         // 25: cairn.kv.v1.UnpublishDescriptor
+	(*UnpublishDescriptorResponse)(nil), // 26: cairn.kv.v1.UnpublishDescriptorResponse
+	(*ChangeReplicasResponse)(nil),      // 27: cairn.kv.v1.ChangeReplicasResponse
+	(*LeaseGrant)(nil),                  // 28: cairn.kv.v1.LeaseGrant
+	(*LeaseGrantResponse)(nil),          // 29: cairn.kv.v1.LeaseGrantResponse
+	(*LeaseRecord)(nil),                 // 30: cairn.kv.v1.LeaseRecord
+	(*LeaseSpan)(nil),                   // 31: cairn.kv.v1.LeaseSpan
+	(*LeaseAttachment)(nil),             // 32: cairn.kv.v1.LeaseAttachment
+	(*LeaseRevoke)(nil),                 // 33: cairn.kv.v1.LeaseRevoke
+	(*LeaseRevokeResponse)(nil),         // 34: cairn.kv.v1.LeaseRevokeResponse
+	(*LeaseAddSpan)(nil),                // 35: cairn.kv.v1.LeaseAddSpan
+	(*LeaseAddSpanResponse)(nil),        // 36: cairn.kv.v1.LeaseAddSpanResponse
+	(*LeaseAttach)(nil),                 // 37: cairn.kv.v1.LeaseAttach
+	(*LeaseAttachResponse)(nil),         // 38: cairn.kv.v1.LeaseAttachResponse
+	(*LeaseDetach)(nil),                 // 39: cairn.kv.v1.LeaseDetach
+	(*LeaseDetachResponse)(nil),         // 40: cairn.kv.v1.LeaseDetachResponse
+	(*SetShardLeader)(nil),              // 41: cairn.kv.v1.SetShardLeader
+	(*SetShardLeaderResponse)(nil),      // 42: cairn.kv.v1.SetShardLeaderResponse
+	(*ChangeShard)(nil),                 // 43: cairn.kv.v1.ChangeShard
+	(*ChangeShardResponse)(nil),         // 44: cairn.kv.v1.ChangeShardResponse
+	(*TxnID)(nil),                       // 45: cairn.kv.v1.TxnID
+	(*TxnPrepare)(nil),                  // 46: cairn.kv.v1.TxnPrepare
+	(*TxnPrepareResponse)(nil),          // 47: cairn.kv.v1.TxnPrepareResponse
+	(*TxnRefusal)(nil),                  // 48: cairn.kv.v1.TxnRefusal
+	(*TxnIntent)(nil),                   // 49: cairn.kv.v1.TxnIntent
+	(*TxnLock)(nil),                     // 50: cairn.kv.v1.TxnLock
+	(*TxnOutcome)(nil),                  // 51: cairn.kv.v1.TxnOutcome
+	(*TxnResolve)(nil),                  // 52: cairn.kv.v1.TxnResolve
+	(*TxnResolveResponse)(nil),          // 53: cairn.kv.v1.TxnResolveResponse
+	(*TxnRecords)(nil),                  // 54: cairn.kv.v1.TxnRecords
+	(*TxnForget)(nil),                   // 55: cairn.kv.v1.TxnForget
+	(*TxnForgetResponse)(nil),           // 56: cairn.kv.v1.TxnForgetResponse
+	(*Convert)(nil),                     // 57: cairn.kv.v1.Convert
+	(*ConvertResponse)(nil),             // 58: cairn.kv.v1.ConvertResponse
+	(*metapb.RangeDescriptor)(nil),      // 59: cairn.meta.v1.RangeDescriptor
+	(*metapb.ShardLeader)(nil),          // 60: cairn.meta.v1.ShardLeader
+	(metapb.Conversion)(0),              // 61: cairn.meta.v1.Conversion
 }
 var file_api_kvpb_command_proto_depIdxs = []int32{
-	27, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
-	32, // 1: cairn.kv.v1.Command.lease_revoke:type_name -> cairn.kv.v1.LeaseRevoke
-	34, // 2: cairn.kv.v1.Command.lease_add_span:type_name -> cairn.kv.v1.LeaseAddSpan
-	36, // 3: cairn.kv.v1.Command.lease_attach:type_name -> cairn.kv.v1.LeaseAttach
-	38, // 4: cairn.kv.v1.Command.lease_detach:type_name -> cairn.kv.v1.LeaseDetach
-	4,  // 5: cairn.kv.v1.Command.change_replicas:type_name -> cairn.kv.v1.ChangeReplicas
-	20, // 6: cairn.kv.v1.Command.publish_descriptor:type_name -> cairn.kv.v1.PublishDescriptor
-	22, // 7: cairn.kv.v1.Command.publish_descriptors:type_name -> cairn.kv.v1.PublishDescriptors
-	5,  // 8: cairn.kv.v1.Command.split:type_name -> cairn.kv.v1.Split
-	18, // 9: cairn.kv.v1.Command.bump_revision:type_name -> cairn.kv.v1.BumpRevision
-	7,  // 10: cairn.kv.v1.Command.freeze:type_name -> cairn.kv.v1.Freeze
-	10, // 11: cairn.kv.v1.Command.merge:type_name -> cairn.kv.v1.Merge
-	12, // 12: cairn.kv.v1.Command.abort_merge:type_name -> cairn.kv.v1.AbortMerge
-	14, // 13: cairn.kv.v1.Command.unfreeze:type_name -> cairn.kv.v1.Unfreeze
-	16, // 14: cairn.kv.v1.Command.subsumed:type_name -> cairn.kv.v1.Subsumed
-	24, // 15: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
-	3,  // 16: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
-	40, // 17: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
-	42, // 18: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
-	1,  // 19: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
-	44, // 20: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 21: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 22: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 23: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	9,  // 24: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
-	44, // 25: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	9,  // 26: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
-	44, // 27: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 28: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 29: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 30: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 31: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 32: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 33: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 34: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 35: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	29, // 36: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	30, // 37: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
-	30, // 38: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
-	30, // 39: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
-	29, // 40: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	30, // 41: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
-	29, // 42: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	30, // 43: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
-	30, // 44: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
-	45, // 45: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
-	44, // 46: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	44, // 47: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	48, // [48:48] is the sub-list for method output_type
-	48, // [48:48] is the sub-list for method input_type
-	48, // [48:48] is the sub-list for extension type_name
-	48, // [48:48] is the sub-list for extension extendee
-	0,  // [0:48] is the sub-list for field type_name
+	28, // 0: cairn.kv.v1.Command.lease_grant:type_name -> cairn.kv.v1.LeaseGrant
+	33, // 1: cairn.kv.v1.Command.lease_revoke:type_name -> cairn.kv.v1.LeaseRevoke
+	35, // 2: cairn.kv.v1.Command.lease_add_span:type_name -> cairn.kv.v1.LeaseAddSpan
+	37, // 3: cairn.kv.v1.Command.lease_attach:type_name -> cairn.kv.v1.LeaseAttach
+	39, // 4: cairn.kv.v1.Command.lease_detach:type_name -> cairn.kv.v1.LeaseDetach
+	5,  // 5: cairn.kv.v1.Command.change_replicas:type_name -> cairn.kv.v1.ChangeReplicas
+	21, // 6: cairn.kv.v1.Command.publish_descriptor:type_name -> cairn.kv.v1.PublishDescriptor
+	23, // 7: cairn.kv.v1.Command.publish_descriptors:type_name -> cairn.kv.v1.PublishDescriptors
+	6,  // 8: cairn.kv.v1.Command.split:type_name -> cairn.kv.v1.Split
+	19, // 9: cairn.kv.v1.Command.bump_revision:type_name -> cairn.kv.v1.BumpRevision
+	8,  // 10: cairn.kv.v1.Command.freeze:type_name -> cairn.kv.v1.Freeze
+	11, // 11: cairn.kv.v1.Command.merge:type_name -> cairn.kv.v1.Merge
+	13, // 12: cairn.kv.v1.Command.abort_merge:type_name -> cairn.kv.v1.AbortMerge
+	15, // 13: cairn.kv.v1.Command.unfreeze:type_name -> cairn.kv.v1.Unfreeze
+	17, // 14: cairn.kv.v1.Command.subsumed:type_name -> cairn.kv.v1.Subsumed
+	25, // 15: cairn.kv.v1.Command.unpublish_descriptor:type_name -> cairn.kv.v1.UnpublishDescriptor
+	4,  // 16: cairn.kv.v1.Command.continue_delete:type_name -> cairn.kv.v1.ContinueDelete
+	41, // 17: cairn.kv.v1.Command.set_shard_leader:type_name -> cairn.kv.v1.SetShardLeader
+	43, // 18: cairn.kv.v1.Command.change_shard:type_name -> cairn.kv.v1.ChangeShard
+	46, // 19: cairn.kv.v1.Command.txn_prepare:type_name -> cairn.kv.v1.TxnPrepare
+	52, // 20: cairn.kv.v1.Command.txn_resolve:type_name -> cairn.kv.v1.TxnResolve
+	55, // 21: cairn.kv.v1.Command.txn_forget:type_name -> cairn.kv.v1.TxnForget
+	57, // 22: cairn.kv.v1.Command.convert:type_name -> cairn.kv.v1.Convert
+	2,  // 23: cairn.kv.v1.BulkDeletes.deletes:type_name -> cairn.kv.v1.BulkDelete
+	59, // 24: cairn.kv.v1.ChangeReplicas.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 25: cairn.kv.v1.SplitResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 26: cairn.kv.v1.SplitResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 27: cairn.kv.v1.Freeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	10, // 28: cairn.kv.v1.FreezeResponse.right:type_name -> cairn.kv.v1.FrozenRange
+	59, // 29: cairn.kv.v1.FrozenRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	10, // 30: cairn.kv.v1.Merge.right:type_name -> cairn.kv.v1.FrozenRange
+	59, // 31: cairn.kv.v1.MergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 32: cairn.kv.v1.AbortMergeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 33: cairn.kv.v1.Unfreeze.left:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 34: cairn.kv.v1.UnfreezeResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 35: cairn.kv.v1.SubsumedResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 36: cairn.kv.v1.PublishDescriptor.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 37: cairn.kv.v1.PublishDescriptorResponse.current:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 38: cairn.kv.v1.PublishDescriptors.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 39: cairn.kv.v1.ChangeReplicasResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	30, // 40: cairn.kv.v1.LeaseGrantResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	31, // 41: cairn.kv.v1.LeaseRecord.spans:type_name -> cairn.kv.v1.LeaseSpan
+	31, // 42: cairn.kv.v1.LeaseAttachment.spans:type_name -> cairn.kv.v1.LeaseSpan
+	31, // 43: cairn.kv.v1.LeaseRevoke.detached:type_name -> cairn.kv.v1.LeaseSpan
+	30, // 44: cairn.kv.v1.LeaseRevokeResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	31, // 45: cairn.kv.v1.LeaseAddSpan.span:type_name -> cairn.kv.v1.LeaseSpan
+	30, // 46: cairn.kv.v1.LeaseAddSpanResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	31, // 47: cairn.kv.v1.LeaseAttach.span:type_name -> cairn.kv.v1.LeaseSpan
+	31, // 48: cairn.kv.v1.LeaseDetach.within:type_name -> cairn.kv.v1.LeaseSpan
+	31, // 49: cairn.kv.v1.LeaseDetachResponse.span:type_name -> cairn.kv.v1.LeaseSpan
+	60, // 50: cairn.kv.v1.SetShardLeader.leader:type_name -> cairn.meta.v1.ShardLeader
+	59, // 51: cairn.kv.v1.SetShardLeaderResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	59, // 52: cairn.kv.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	45, // 53: cairn.kv.v1.TxnPrepare.id:type_name -> cairn.kv.v1.TxnID
+	39, // 54: cairn.kv.v1.TxnPrepare.detach:type_name -> cairn.kv.v1.LeaseDetach
+	0,  // 55: cairn.kv.v1.TxnPrepareResponse.compares:type_name -> cairn.kv.v1.CompareResult
+	48, // 56: cairn.kv.v1.TxnPrepareResponse.refusals:type_name -> cairn.kv.v1.TxnRefusal
+	30, // 57: cairn.kv.v1.TxnPrepareResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	46, // 58: cairn.kv.v1.TxnIntent.prepare:type_name -> cairn.kv.v1.TxnPrepare
+	50, // 59: cairn.kv.v1.TxnIntent.locks:type_name -> cairn.kv.v1.TxnLock
+	45, // 60: cairn.kv.v1.TxnResolve.id:type_name -> cairn.kv.v1.TxnID
+	51, // 61: cairn.kv.v1.TxnResolve.outcome:type_name -> cairn.kv.v1.TxnOutcome
+	51, // 62: cairn.kv.v1.TxnResolveResponse.recorded:type_name -> cairn.kv.v1.TxnOutcome
+	52, // 63: cairn.kv.v1.TxnRecords.records:type_name -> cairn.kv.v1.TxnResolve
+	45, // 64: cairn.kv.v1.TxnForget.id:type_name -> cairn.kv.v1.TxnID
+	61, // 65: cairn.kv.v1.Convert.to:type_name -> cairn.meta.v1.Conversion
+	59, // 66: cairn.kv.v1.ConvertResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	67, // [67:67] is the sub-list for method output_type
+	67, // [67:67] is the sub-list for method input_type
+	67, // [67:67] is the sub-list for extension type_name
+	67, // [67:67] is the sub-list for extension extendee
+	0,  // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_api_kvpb_command_proto_init() }
@@ -3120,6 +4179,10 @@ func file_api_kvpb_command_proto_init() {
 		(*Command_ContinueDelete)(nil),
 		(*Command_SetShardLeader)(nil),
 		(*Command_ChangeShard)(nil),
+		(*Command_TxnPrepare)(nil),
+		(*Command_TxnResolve)(nil),
+		(*Command_TxnForget)(nil),
+		(*Command_Convert)(nil),
 	}
 	file_api_kvpb_command_proto_msgTypes[42].OneofWrappers = []any{}
 	type x struct{}
@@ -3127,13 +4190,14 @@ func file_api_kvpb_command_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_kvpb_command_proto_rawDesc), len(file_api_kvpb_command_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   44,
+			NumEnums:      1,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   0,
 		},
 		GoTypes:           file_api_kvpb_command_proto_goTypes,
 		DependencyIndexes: file_api_kvpb_command_proto_depIdxs,
+		EnumInfos:         file_api_kvpb_command_proto_enumTypes,
 		MessageInfos:      file_api_kvpb_command_proto_msgTypes,
 	}.Build()
 	File_api_kvpb_command_proto = out.File

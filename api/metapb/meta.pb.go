@@ -80,6 +80,56 @@ func (ReplicaRole) EnumDescriptor() ([]byte, []int) {
 	return file_api_metapb_meta_proto_rawDescGZIP(), []int{0}
 }
 
+// Conversion is how far a single keyspace has become a sharded one.
+type Conversion int32
+
+const (
+	Conversion_CONVERSION_UNSPECIFIED Conversion = 0 // not at all
+	Conversion_CONVERSION_STARTED     Conversion = 1 // revisions are times, but the range does not split, so it can go back
+	Conversion_CONVERSION_FINISHED    Conversion = 2
+)
+
+// Enum value maps for Conversion.
+var (
+	Conversion_name = map[int32]string{
+		0: "CONVERSION_UNSPECIFIED",
+		1: "CONVERSION_STARTED",
+		2: "CONVERSION_FINISHED",
+	}
+	Conversion_value = map[string]int32{
+		"CONVERSION_UNSPECIFIED": 0,
+		"CONVERSION_STARTED":     1,
+		"CONVERSION_FINISHED":    2,
+	}
+)
+
+func (x Conversion) Enum() *Conversion {
+	p := new(Conversion)
+	*p = x
+	return p
+}
+
+func (x Conversion) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Conversion) Descriptor() protoreflect.EnumDescriptor {
+	return file_api_metapb_meta_proto_enumTypes[1].Descriptor()
+}
+
+func (Conversion) Type() protoreflect.EnumType {
+	return &file_api_metapb_meta_proto_enumTypes[1]
+}
+
+func (x Conversion) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Conversion.Descriptor instead.
+func (Conversion) EnumDescriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{1}
+}
+
 type NodeState int32
 
 const (
@@ -128,11 +178,11 @@ func (x NodeState) String() string {
 }
 
 func (NodeState) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[1].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[2].Descriptor()
 }
 
 func (NodeState) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[1]
+	return &file_api_metapb_meta_proto_enumTypes[2]
 }
 
 func (x NodeState) Number() protoreflect.EnumNumber {
@@ -141,7 +191,7 @@ func (x NodeState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use NodeState.Descriptor instead.
 func (NodeState) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{1}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{2}
 }
 
 type ConstraintKind int32
@@ -180,11 +230,11 @@ func (x ConstraintKind) String() string {
 }
 
 func (ConstraintKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[2].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[3].Descriptor()
 }
 
 func (ConstraintKind) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[2]
+	return &file_api_metapb_meta_proto_enumTypes[3]
 }
 
 func (x ConstraintKind) Number() protoreflect.EnumNumber {
@@ -193,7 +243,7 @@ func (x ConstraintKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ConstraintKind.Descriptor instead.
 func (ConstraintKind) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{2}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
 }
 
 type OperationKind int32
@@ -238,11 +288,11 @@ func (x OperationKind) String() string {
 }
 
 func (OperationKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[3].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[4].Descriptor()
 }
 
 func (OperationKind) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[3]
+	return &file_api_metapb_meta_proto_enumTypes[4]
 }
 
 func (x OperationKind) Number() protoreflect.EnumNumber {
@@ -251,7 +301,7 @@ func (x OperationKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationKind.Descriptor instead.
 func (OperationKind) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{3}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
 }
 
 type OperationState int32
@@ -296,11 +346,11 @@ func (x OperationState) String() string {
 }
 
 func (OperationState) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[4].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[5].Descriptor()
 }
 
 func (OperationState) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[4]
+	return &file_api_metapb_meta_proto_enumTypes[5]
 }
 
 func (x OperationState) Number() protoreflect.EnumNumber {
@@ -309,7 +359,7 @@ func (x OperationState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OperationState.Descriptor instead.
 func (OperationState) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{4}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
 }
 
 type KeyspaceState int32
@@ -348,11 +398,11 @@ func (x KeyspaceState) String() string {
 }
 
 func (KeyspaceState) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[5].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[6].Descriptor()
 }
 
 func (KeyspaceState) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[5]
+	return &file_api_metapb_meta_proto_enumTypes[6]
 }
 
 func (x KeyspaceState) Number() protoreflect.EnumNumber {
@@ -361,7 +411,7 @@ func (x KeyspaceState) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use KeyspaceState.Descriptor instead.
 func (KeyspaceState) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{5}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
 }
 
 // ShardElection selects who elects the leader of a shard.
@@ -398,11 +448,11 @@ func (x ShardElection) String() string {
 }
 
 func (ShardElection) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[6].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[7].Descriptor()
 }
 
 func (ShardElection) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[6]
+	return &file_api_metapb_meta_proto_enumTypes[7]
 }
 
 func (x ShardElection) Number() protoreflect.EnumNumber {
@@ -411,7 +461,7 @@ func (x ShardElection) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ShardElection.Descriptor instead.
 func (ShardElection) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{6}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
 }
 
 // ShardAcks tells which copies of a shard must hold a write before the client is told that it succeeded.
@@ -448,11 +498,11 @@ func (x ShardAcks) String() string {
 }
 
 func (ShardAcks) Descriptor() protoreflect.EnumDescriptor {
-	return file_api_metapb_meta_proto_enumTypes[7].Descriptor()
+	return file_api_metapb_meta_proto_enumTypes[8].Descriptor()
 }
 
 func (ShardAcks) Type() protoreflect.EnumType {
-	return &file_api_metapb_meta_proto_enumTypes[7]
+	return &file_api_metapb_meta_proto_enumTypes[8]
 }
 
 func (x ShardAcks) Number() protoreflect.EnumNumber {
@@ -461,7 +511,7 @@ func (x ShardAcks) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use ShardAcks.Descriptor instead.
 func (ShardAcks) EnumDescriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{7}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{8}
 }
 
 // Replica is a replica of a range on a node. A range never uses a replica_id twice.
@@ -543,8 +593,9 @@ type RangeDescriptor struct {
 	Sticky    bool   `protobuf:"varint,10,opt,name=sticky,proto3" json:"sticky,omitempty"` // created by a manual split: never merged into its left neighbour automatically
 	// Number of times that the range, or a range that it was split from, was recovered from the permanent loss of its quorum.
 	Recovery      uint64         `protobuf:"varint,11,opt,name=recovery,proto3" json:"recovery,omitempty"`
-	ShardLeader   *ShardLeader   `protobuf:"bytes,12,opt,name=shard_leader,json=shardLeader,proto3" json:"shard_leader,omitempty"` // of a range that stands for a shard of the database; unset: the shard never had a leader
-	Shard         *ShardSettings `protobuf:"bytes,13,opt,name=shard,proto3" json:"shard,omitempty"`                                // set if the range stands for a shard
+	ShardLeader   *ShardLeader   `protobuf:"bytes,12,opt,name=shard_leader,json=shardLeader,proto3" json:"shard_leader,omitempty"`           // of a range that stands for a shard of the database; unset: the shard never had a leader
+	Shard         *ShardSettings `protobuf:"bytes,13,opt,name=shard,proto3" json:"shard,omitempty"`                                          // set if the range stands for a shard
+	Conversion    Conversion     `protobuf:"varint,14,opt,name=conversion,proto3,enum=cairn.meta.v1.Conversion" json:"conversion,omitempty"` // of a keyspace that was created as a single one
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -668,6 +719,13 @@ func (x *RangeDescriptor) GetShard() *ShardSettings {
 		return x.Shard
 	}
 	return nil
+}
+
+func (x *RangeDescriptor) GetConversion() Conversion {
+	if x != nil {
+		return x.Conversion
+	}
+	return Conversion_CONVERSION_UNSPECIFIED
 }
 
 // ShardSettings are the settings of one shard. They repeat those of its group, so that the shard depends on no other range.
@@ -3258,7 +3316,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\x04R\x06nodeId\x12.\n" +
-	"\x04role\x18\x03 \x01(\x0e2\x1a.cairn.meta.v1.ReplicaRoleR\x04role\"\xe5\x03\n" +
+	"\x04role\x18\x03 \x01(\x0e2\x1a.cairn.meta.v1.ReplicaRoleR\x04role\"\xa0\x04\n" +
 	"\x0fRangeDescriptor\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1f\n" +
 	"\vkeyspace_id\x18\x02 \x01(\x04R\n" +
@@ -3276,7 +3334,10 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	" \x01(\bR\x06sticky\x12\x1a\n" +
 	"\brecovery\x18\v \x01(\x04R\brecovery\x12=\n" +
 	"\fshard_leader\x18\f \x01(\v2\x1a.cairn.meta.v1.ShardLeaderR\vshardLeader\x122\n" +
-	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\"\xc6\x01\n" +
+	"\x05shard\x18\r \x01(\v2\x1c.cairn.meta.v1.ShardSettingsR\x05shard\x129\n" +
+	"\n" +
+	"conversion\x18\x0e \x01(\x0e2\x19.cairn.meta.v1.ConversionR\n" +
+	"conversion\"\xc6\x01\n" +
 	"\rShardSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x128\n" +
@@ -3544,7 +3605,12 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x12REPLICA_ROLE_VOTER\x10\x01\x12\x18\n" +
 	"\x14REPLICA_ROLE_LEARNER\x10\x02\x12\x19\n" +
 	"\x15REPLICA_ROLE_INCOMING\x10\x03\x12\x19\n" +
-	"\x15REPLICA_ROLE_OUTGOING\x10\x04*\xcb\x01\n" +
+	"\x15REPLICA_ROLE_OUTGOING\x10\x04*Y\n" +
+	"\n" +
+	"Conversion\x12\x1a\n" +
+	"\x16CONVERSION_UNSPECIFIED\x10\x00\x12\x16\n" +
+	"\x12CONVERSION_STARTED\x10\x01\x12\x17\n" +
+	"\x13CONVERSION_FINISHED\x10\x02*\xcb\x01\n" +
 	"\tNodeState\x12\x1a\n" +
 	"\x16NODE_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12NODE_STATE_JOINING\x10\x01\x12\x15\n" +
@@ -3599,99 +3665,101 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 	return file_api_metapb_meta_proto_rawDescData
 }
 
-var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
+var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
 var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: cairn.meta.v1.ReplicaRole
-	(NodeState)(0),            // 1: cairn.meta.v1.NodeState
-	(ConstraintKind)(0),       // 2: cairn.meta.v1.ConstraintKind
-	(OperationKind)(0),        // 3: cairn.meta.v1.OperationKind
-	(OperationState)(0),       // 4: cairn.meta.v1.OperationState
-	(KeyspaceState)(0),        // 5: cairn.meta.v1.KeyspaceState
-	(ShardElection)(0),        // 6: cairn.meta.v1.ShardElection
-	(ShardAcks)(0),            // 7: cairn.meta.v1.ShardAcks
-	(*Replica)(nil),           // 8: cairn.meta.v1.Replica
-	(*RangeDescriptor)(nil),   // 9: cairn.meta.v1.RangeDescriptor
-	(*ShardSettings)(nil),     // 10: cairn.meta.v1.ShardSettings
-	(*ShardCopy)(nil),         // 11: cairn.meta.v1.ShardCopy
-	(*ShardLeader)(nil),       // 12: cairn.meta.v1.ShardLeader
-	(*ShardPosition)(nil),     // 13: cairn.meta.v1.ShardPosition
-	(*Frozen)(nil),            // 14: cairn.meta.v1.Frozen
-	(*LocalityTier)(nil),      // 15: cairn.meta.v1.LocalityTier
-	(*NodeRecord)(nil),        // 16: cairn.meta.v1.NodeRecord
-	(*StorageAgent)(nil),      // 17: cairn.meta.v1.StorageAgent
-	(*Start)(nil),             // 18: cairn.meta.v1.Start
-	(*Lineage)(nil),           // 19: cairn.meta.v1.Lineage
-	(*NodeLoad)(nil),          // 20: cairn.meta.v1.NodeLoad
-	(*HeartbeatRequest)(nil),  // 21: cairn.meta.v1.HeartbeatRequest
-	(*PeerReport)(nil),        // 22: cairn.meta.v1.PeerReport
-	(*HeartbeatResponse)(nil), // 23: cairn.meta.v1.HeartbeatResponse
-	(*NodeHealth)(nil),        // 24: cairn.meta.v1.NodeHealth
-	(*Constraint)(nil),        // 25: cairn.meta.v1.Constraint
-	(*PlacementPolicy)(nil),   // 26: cairn.meta.v1.PlacementPolicy
-	(*ClusterPolicy)(nil),     // 27: cairn.meta.v1.ClusterPolicy
-	(*PolicyRecord)(nil),      // 28: cairn.meta.v1.PolicyRecord
-	(*ShardPolicy)(nil),       // 29: cairn.meta.v1.ShardPolicy
-	(*Operation)(nil),         // 30: cairn.meta.v1.Operation
-	(*Explanation)(nil),       // 31: cairn.meta.v1.Explanation
-	(*SieveRule)(nil),         // 32: cairn.meta.v1.SieveRule
-	(*Candidate)(nil),         // 33: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),    // 34: cairn.meta.v1.KeyspaceRecord
-	(*ShardGroup)(nil),        // 35: cairn.meta.v1.ShardGroup
-	(*StoreIdentity)(nil),     // 36: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),       // 37: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),       // 38: cairn.meta.v1.NodeAddress
-	(*NodeReport)(nil),        // 39: cairn.meta.v1.NodeReport
-	(*Targets)(nil),           // 40: cairn.meta.v1.Targets
-	(*Rollout)(nil),           // 41: cairn.meta.v1.Rollout
+	(Conversion)(0),           // 1: cairn.meta.v1.Conversion
+	(NodeState)(0),            // 2: cairn.meta.v1.NodeState
+	(ConstraintKind)(0),       // 3: cairn.meta.v1.ConstraintKind
+	(OperationKind)(0),        // 4: cairn.meta.v1.OperationKind
+	(OperationState)(0),       // 5: cairn.meta.v1.OperationState
+	(KeyspaceState)(0),        // 6: cairn.meta.v1.KeyspaceState
+	(ShardElection)(0),        // 7: cairn.meta.v1.ShardElection
+	(ShardAcks)(0),            // 8: cairn.meta.v1.ShardAcks
+	(*Replica)(nil),           // 9: cairn.meta.v1.Replica
+	(*RangeDescriptor)(nil),   // 10: cairn.meta.v1.RangeDescriptor
+	(*ShardSettings)(nil),     // 11: cairn.meta.v1.ShardSettings
+	(*ShardCopy)(nil),         // 12: cairn.meta.v1.ShardCopy
+	(*ShardLeader)(nil),       // 13: cairn.meta.v1.ShardLeader
+	(*ShardPosition)(nil),     // 14: cairn.meta.v1.ShardPosition
+	(*Frozen)(nil),            // 15: cairn.meta.v1.Frozen
+	(*LocalityTier)(nil),      // 16: cairn.meta.v1.LocalityTier
+	(*NodeRecord)(nil),        // 17: cairn.meta.v1.NodeRecord
+	(*StorageAgent)(nil),      // 18: cairn.meta.v1.StorageAgent
+	(*Start)(nil),             // 19: cairn.meta.v1.Start
+	(*Lineage)(nil),           // 20: cairn.meta.v1.Lineage
+	(*NodeLoad)(nil),          // 21: cairn.meta.v1.NodeLoad
+	(*HeartbeatRequest)(nil),  // 22: cairn.meta.v1.HeartbeatRequest
+	(*PeerReport)(nil),        // 23: cairn.meta.v1.PeerReport
+	(*HeartbeatResponse)(nil), // 24: cairn.meta.v1.HeartbeatResponse
+	(*NodeHealth)(nil),        // 25: cairn.meta.v1.NodeHealth
+	(*Constraint)(nil),        // 26: cairn.meta.v1.Constraint
+	(*PlacementPolicy)(nil),   // 27: cairn.meta.v1.PlacementPolicy
+	(*ClusterPolicy)(nil),     // 28: cairn.meta.v1.ClusterPolicy
+	(*PolicyRecord)(nil),      // 29: cairn.meta.v1.PolicyRecord
+	(*ShardPolicy)(nil),       // 30: cairn.meta.v1.ShardPolicy
+	(*Operation)(nil),         // 31: cairn.meta.v1.Operation
+	(*Explanation)(nil),       // 32: cairn.meta.v1.Explanation
+	(*SieveRule)(nil),         // 33: cairn.meta.v1.SieveRule
+	(*Candidate)(nil),         // 34: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),    // 35: cairn.meta.v1.KeyspaceRecord
+	(*ShardGroup)(nil),        // 36: cairn.meta.v1.ShardGroup
+	(*StoreIdentity)(nil),     // 37: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),       // 38: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),       // 39: cairn.meta.v1.NodeAddress
+	(*NodeReport)(nil),        // 40: cairn.meta.v1.NodeReport
+	(*Targets)(nil),           // 41: cairn.meta.v1.Targets
+	(*Rollout)(nil),           // 42: cairn.meta.v1.Rollout
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
-	8,  // 1: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
-	14, // 2: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
-	12, // 3: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
-	10, // 4: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
-	7,  // 5: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
-	6,  // 6: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
-	13, // 7: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
-	13, // 8: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
-	15, // 9: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
-	1,  // 10: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
-	18, // 11: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
-	17, // 12: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
-	20, // 13: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
-	22, // 14: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	39, // 15: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	16, // 16: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	24, // 17: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	40, // 18: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	20, // 19: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	22, // 20: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	2,  // 21: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	25, // 22: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	25, // 23: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	26, // 24: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	27, // 25: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	29, // 26: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	26, // 27: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	3,  // 28: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	4,  // 29: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	41, // 30: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	9,  // 31: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	33, // 32: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	32, // 33: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	5,  // 34: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	9,  // 35: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	35, // 36: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	7,  // 37: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	6,  // 38: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	16, // 39: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	38, // 40: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	41, // [41:41] is the sub-list for method output_type
-	41, // [41:41] is the sub-list for method input_type
-	41, // [41:41] is the sub-list for extension type_name
-	41, // [41:41] is the sub-list for extension extendee
-	0,  // [0:41] is the sub-list for field type_name
+	9,  // 1: cairn.meta.v1.RangeDescriptor.replicas:type_name -> cairn.meta.v1.Replica
+	15, // 2: cairn.meta.v1.RangeDescriptor.frozen:type_name -> cairn.meta.v1.Frozen
+	13, // 3: cairn.meta.v1.RangeDescriptor.shard_leader:type_name -> cairn.meta.v1.ShardLeader
+	11, // 4: cairn.meta.v1.RangeDescriptor.shard:type_name -> cairn.meta.v1.ShardSettings
+	1,  // 5: cairn.meta.v1.RangeDescriptor.conversion:type_name -> cairn.meta.v1.Conversion
+	8,  // 6: cairn.meta.v1.ShardSettings.acks:type_name -> cairn.meta.v1.ShardAcks
+	7,  // 7: cairn.meta.v1.ShardSettings.election:type_name -> cairn.meta.v1.ShardElection
+	14, // 8: cairn.meta.v1.ShardLeader.position:type_name -> cairn.meta.v1.ShardPosition
+	14, // 9: cairn.meta.v1.ShardLeader.heard:type_name -> cairn.meta.v1.ShardPosition
+	16, // 10: cairn.meta.v1.NodeRecord.locality:type_name -> cairn.meta.v1.LocalityTier
+	2,  // 11: cairn.meta.v1.NodeRecord.state:type_name -> cairn.meta.v1.NodeState
+	19, // 12: cairn.meta.v1.NodeRecord.start:type_name -> cairn.meta.v1.Start
+	18, // 13: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
+	21, // 14: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
+	23, // 15: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
+	40, // 16: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	17, // 17: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	25, // 18: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	41, // 19: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	21, // 20: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	23, // 21: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	3,  // 22: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	26, // 23: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	26, // 24: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	27, // 25: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	28, // 26: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	30, // 27: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	27, // 28: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	4,  // 29: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	5,  // 30: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	42, // 31: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	10, // 32: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	34, // 33: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	33, // 34: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	6,  // 35: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	10, // 36: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	36, // 37: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	8,  // 38: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	7,  // 39: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	17, // 40: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	39, // 41: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	42, // [42:42] is the sub-list for method output_type
+	42, // [42:42] is the sub-list for method input_type
+	42, // [42:42] is the sub-list for extension type_name
+	42, // [42:42] is the sub-list for extension extendee
+	0,  // [0:42] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -3705,7 +3773,7 @@ func file_api_metapb_meta_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
-			NumEnums:      8,
+			NumEnums:      9,
 			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   0,

@@ -1094,6 +1094,7 @@ type BlockWritesResponse struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Descriptor_   *metapb.RangeDescriptor `protobuf:"bytes,1,opt,name=descriptor,proto3" json:"descriptor,omitempty"`
 	Revision      int64                   `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
+	Locked        bool                    `protobuf:"varint,3,opt,name=locked,proto3" json:"locked,omitempty"` // the range has prepared a transaction, so the barrier was released
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1140,6 +1141,13 @@ func (x *BlockWritesResponse) GetRevision() int64 {
 		return x.Revision
 	}
 	return 0
+}
+
+func (x *BlockWritesResponse) GetLocked() bool {
+	if x != nil {
+		return x.Locked
+	}
+	return false
 }
 
 // UnblockWritesRequest removes a barrier. With a command, the leader proposes the command if the barrier has held without interruption, and returns
@@ -3442,12 +3450,13 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\v2\x19.cairn.range.v1.BarrierIDR\x02id\x12\x1f\n" +
 	"\vkeyspace_id\x18\x02 \x01(\x04R\n" +
 	"keyspaceId\x12\x10\n" +
-	"\x03key\x18\x03 \x01(\fR\x03key\"q\n" +
+	"\x03key\x18\x03 \x01(\fR\x03key\"\x89\x01\n" +
 	"\x13BlockWritesResponse\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\x12\x1a\n" +
-	"\brevision\x18\x02 \x01(\x03R\brevision\"[\n" +
+	"\brevision\x18\x02 \x01(\x03R\brevision\x12\x16\n" +
+	"\x06locked\x18\x03 \x01(\bR\x06locked\"[\n" +
 	"\x14UnblockWritesRequest\x12)\n" +
 	"\x02id\x18\x01 \x01(\v2\x19.cairn.range.v1.BarrierIDR\x02id\x12\x18\n" +
 	"\acommand\x18\x02 \x01(\fR\acommand\"g\n" +

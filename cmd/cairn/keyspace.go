@@ -19,17 +19,17 @@ const changeTimeout = 30 * time.Second
 func newKeyspace(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "keyspace",
-		Short: "Create, list and drop keyspaces",
-		Long: `Create, list and drop keyspaces. A keyspace is a named, ordered map from keys to values. There are two kinds:
+		Short: "Create, list, convert and drop keyspaces",
+		Long: `Create, list, convert and drop keyspaces. A keyspace is a named, ordered map from keys to values. There are two kinds:
 
   single   one range, with revisions 1, 2, 3, … as in etcd
   sharded  split into more ranges as it grows, so that it can use the whole cluster. Revisions increase, but with gaps: they are microseconds
-           since the cluster was created. A transaction can access only one range.
+           since the cluster was created.
 
 An etcd client selects a keyspace with the gRPC metadata cairn-keyspace, or by connecting to an address for that keyspace
-(cairn start --listen-keyspace). Otherwise it uses "default", which is single.`,
+(cairn start --listen-keyspace). Otherwise it uses "default", which is single until you convert it.`,
 	}
-	c.AddCommand(newKeyspaceCreate(e), newKeyspaceLs(e), newKeyspaceDrop(e))
+	c.AddCommand(newKeyspaceCreate(e), newKeyspaceLs(e), newKeyspaceConvert(e), newKeyspaceDrop(e))
 	return c
 }
 
@@ -53,7 +53,7 @@ A name has up to 63 characters: lowercase letters, digits, hyphens and underscor
 		if err != nil {
 			return err
 		}
-		return out.keyspaces([]*metapb.KeyspaceRecord{resp.Keyspace})
+		return out.keyspaces([]*metapb.KeyspaceRecord{resp.Keyspace}, nil)
 	})
 	return c
 }
@@ -73,7 +73,7 @@ func newKeyspaceLs(e env) *cobra.Command {
 		}
 		first := &metapb.KeyspaceRecord{KeyspaceId: uint64(base.KeyspaceDefault), Name: base.KeyspaceDefault.String(), Single: true,
 			State: metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE}
-		return out.keyspaces(append([]*metapb.KeyspaceRecord{first}, resp.Keyspaces...))
+		return out.keyspaces(append([]*metapb.KeyspaceRecord{first}, resp.Keyspaces...), resp.Conversions)
 	})
 	return c
 }
@@ -110,18 +110,18 @@ Nodes that are down delete their replicas when they return.`,
 type keyspaceView struct {
 	ID    uint64 `json:"id"`
 	Name  string `json:"name"`
-	Kind  string `json:"kind"`  // single, sharded or shards: a shard group
+	Kind  string `json:"kind"`  // single, converting, sharded or shards: a shard group
 	State string `json:"state"` // creating, active or dropping
 }
 
-func (p printer) keyspaces(recs []*metapb.KeyspaceRecord) error {
+func (p printer) keyspaces(recs []*metapb.KeyspaceRecord, conversions map[string]metapb.Conversion) error {
 	views := []keyspaceView{}
 	rows := [][]string{{"KEYSPACE", "KIND", "STATE"}}
 	for _, r := range recs {
 		v := keyspaceView{ID: r.KeyspaceId, Name: r.Name, Kind: "sharded", State: enumString("KEYSPACE_STATE_", r.State.String())}
 		switch {
 		case r.Single:
-			v.Kind = "single"
+			v.Kind = convertedKinds[conversions[r.Name]]
 		case r.ShardGroup != nil:
 			v.Kind = "shards"
 		}

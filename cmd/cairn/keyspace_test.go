@@ -40,6 +40,11 @@ func (f *keyspaceNode) DropKeyspace(_ context.Context, req *clusterpb.DropKeyspa
 	return &clusterpb.DropKeyspaceResponse{Ranges: 2}, f.err
 }
 
+func (f *keyspaceNode) ConvertKeyspace(_ context.Context, req *clusterpb.ConvertKeyspaceRequest) (*clusterpb.ConvertKeyspaceResponse, error) {
+	f.requests = append(f.requests, req)
+	return &clusterpb.ConvertKeyspaceResponse{}, f.err
+}
+
 func (f *keyspaceNode) ListKeyspaces(context.Context, *clusterpb.ListKeyspacesRequest) (*clusterpb.ListKeyspacesResponse, error) {
 	return &clusterpb.ListKeyspacesResponse{Keyspaces: []*metapb.KeyspaceRecord{
 		{KeyspaceId: 100, Name: "shards", State: metapb.KeyspaceState_KEYSPACE_STATE_DROPPING},
@@ -81,6 +86,7 @@ func TestKeyspaceGolden(t *testing.T) {
 	for _, args := range []string{
 		"keyspace create shards --sharded", "keyspace create config --single -o json",
 		"keyspace ls", "keyspace ls -o json", "keyspace drop shards --yes-delete-all-of shards", "keyspace drop shards --yes-delete-all-of shards -o json",
+		"keyspace convert default --sharded --yes", "keyspace convert default --single", "keyspace convert default --finish --yes -o json",
 		"range ls", "range ls --keyspace shards -o json", "range show r101", "range split --keyspace shards --key m", "range split --keyspace shards --key m --dry-run",
 	} {
 		stdout, stderr, code := cairn(t, at, strings.Fields(args)...)

@@ -270,7 +270,7 @@ func (p printer) contents(file string, c *maintenance.Contents) error {
 	for _, k := range c.Keyspaces {
 		kind := "sharded"
 		if k.Single {
-			kind = "single"
+			kind = convertedKinds[k.Conversion]
 		}
 		part := snapshotPart{Name: k.Name, Kind: kind, Revision: k.Revision, Compacted: k.Compacted, Keys: k.Keys, Versions: k.Versions, Leases: k.Leases, MoreReplicas: k.MoreReplicas}
 		for _, r := range k.Replicas {

@@ -31,7 +31,7 @@ func newMany() *cobra.Command {
 				return err
 			}
 			m.Command = func() *exec.Cmd {
-				args := []string{"worker", fmt.Sprint("--shards=", m.Only.Shards), fmt.Sprint("--rollouts=", m.Only.Rollouts)}
+				args := []string{"worker", fmt.Sprint("--shards=", m.Only.Shards), fmt.Sprint("--rollouts=", m.Only.Rollouts), fmt.Sprint("--txns=", m.Only.Txns)}
 				for _, class := range m.Only.Classes {
 					args = append(args, "--class", class)
 				}
@@ -57,6 +57,7 @@ func newMany() *cobra.Command {
 	f.StringSliceVar(&m.Only.Classes, "class", nil, "only faults of these classes, such as F01,F09")
 	f.BoolVar(&m.Only.Shards, "shards", false, "add shards to every seed")
 	f.BoolVar(&m.Only.Rollouts, "rollouts", false, "add rollouts to every seed")
+	f.BoolVar(&m.Only.Txns, "txns", false, "add transactions over ranges to every seed")
 	f.StringVar(&keep, "keep", "out/sim", "directory for shrunk failing seeds")
 	f.IntVar(&shrink, "shrink", 300, "maximum number of runs to shrink a failing seed; 0 keeps it unchanged")
 	f.StringVar(&summary, "summary", "", "write statistics to this file, for sim merge")
@@ -148,6 +149,7 @@ func newWorker() *cobra.Command {
 	}
 	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to every seed")
 	c.Flags().BoolVar(&only.Rollouts, "rollouts", false, "add rollouts to every seed")
+	c.Flags().BoolVar(&only.Txns, "txns", false, "add transactions over ranges to every seed")
 	c.Flags().StringSliceVar(&only.Classes, "class", nil, "only faults of these classes")
 	return c
 }

@@ -62,6 +62,7 @@ func newMutants() *cobra.Command {
 	c.Flags().IntVar(&h.hunts, "hunts", 3, "number of hunts per bug, from different seeds")
 	c.Flags().Uint64Var(&h.first, "first", 1, "the first seed")
 	c.Flags().BoolVar(&h.shards, "shards", false, "add shards to every seed")
+	c.Flags().BoolVar(&h.txns, "txns", false, "add transactions over ranges to every seed")
 	c.Flags().BoolVar(&h.rollouts, "rollouts", false, "add rollouts to every seed")
 	return c
 }
@@ -71,6 +72,7 @@ type hunt struct {
 	first, seeds uint64
 	hunts        int
 	shards       bool
+	txns         bool
 	rollouts     bool
 }
 
@@ -117,7 +119,7 @@ func (h *hunt) once(ctx context.Context, worker string, first uint64) (*sim.Summ
 	m := &sim.Many{
 		First: first, Seeds: h.seeds, Workers: runtime.NumCPU(), Limit: 5 * time.Minute,
 		Command: func() *exec.Cmd {
-			return exec.Command(worker, "worker", fmt.Sprint("--shards=", h.shards), fmt.Sprint("--rollouts=", h.rollouts))
+			return exec.Command(worker, "worker", fmt.Sprint("--shards=", h.shards), fmt.Sprint("--rollouts=", h.rollouts), fmt.Sprint("--txns=", h.txns))
 		},
 		Progress: func(s *sim.Summary) {
 			if len(s.Failures) > 0 {

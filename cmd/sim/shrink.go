@@ -31,6 +31,7 @@ func newShrink() *cobra.Command {
 	c.Flags().StringVar(&dir, "to", "out/sim", "directory for the file")
 	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to the seed")
 	c.Flags().BoolVar(&only.Rollouts, "rollouts", false, "add rollouts to the seed")
+	c.Flags().BoolVar(&only.Txns, "txns", false, "add transactions over ranges to the seed")
 	return c
 }
 

@@ -69,7 +69,7 @@ func (k KeyspaceID) String() string {
 }
 
 // These bits are set in the IDs of single and managed keyspaces created by users. The kind of a keyspace must be known wherever a command is applied, and
-// never changes.
+// never changes. If a single keyspace is converted, its descriptors say so (meta/desc/convert.go).
 const (
 	singleKeyspace  KeyspaceID = 1 << 62
 	managedKeyspace KeyspaceID = 1 << 61
@@ -87,10 +87,10 @@ func (k KeyspaceID) Number() uint64 { return uint64(k &^ (singleKeyspace | manag
 // Managed reports whether the ranges of the keyspace hold no keys, but stand for the shards of a database.
 func (k KeyspaceID) Managed() bool { return k&managedKeyspace != 0 }
 
-// Single reports whether the keyspace always has a single range, whose revisions count 1, 2, 3, … as in etcd.
+// Single reports whether the keyspace was created with a single range, whose revisions count 1, 2, 3, … as in etcd.
 func (k KeyspaceID) Single() bool { return k == KeyspaceDefault || k&singleKeyspace != 0 }
 
-// Splits reports whether the ranges of the keyspace may split. `sys` may not: a node's record and the counter of node IDs change in one transaction,
+// Splits reports whether the ranges of the keyspace may split from its creation on. `sys` may not: a node's record and the counter of node IDs change in one transaction,
 // which must be in one range.
 func (k KeyspaceID) Splits() bool {
 	return k != KeyspaceRoot && k != KeyspaceSys && !k.Single() && !k.Managed()

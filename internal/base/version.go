@@ -26,6 +26,8 @@ var (
 	VersionLogFormats = Version{0, 2}
 	// VersionShardPolicies allows policies for single shards. An older scheduler would ignore them, and move the shard back.
 	VersionShardPolicies = Version{0, 2}
+	// VersionTransactions allows transactions over several ranges, and the conversion of keyspaces. An older node would stop at their commands.
+	VersionTransactions = Version{0, 2}
 )
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)

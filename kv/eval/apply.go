@@ -102,6 +102,9 @@ func (p *Applier) applyPut(env *Env, req *pb.PutRequest) (*pb.PutResponse, error
 	if !env.contains(req.GetKey(), nil) {
 		return nil, ErrOutOfSpan
 	}
+	if env.Intent != nil && (env.AtCeiling() || env.putLocked(req)) {
+		return nil, ErrLocked
+	}
 	if err := p.checkLease(env, req.GetLease(), req.GetKey()); err != nil {
 		return nil, err
 	}
@@ -114,6 +117,9 @@ func (p *Applier) applyPut(env *Env, req *pb.PutRequest) (*pb.PutResponse, error
 func (p *Applier) applyDeleteRange(env *Env, req *pb.DeleteRangeRequest) (*pb.DeleteRangeResponse, error) {
 	if !env.contains(req.GetKey(), req.GetRangeEnd()) {
 		return nil, ErrOutOfSpan
+	}
+	if env.Intent != nil && (env.AtCeiling() || env.locked(req.GetKey(), req.GetRangeEnd(), true)) {
+		return nil, ErrLocked
 	}
 	w := p.begin(env)
 	if err := w.checkPrevious(req); err != nil {
@@ -128,6 +134,14 @@ func (p *Applier) applyTxn(env *Env, req *pb.TxnRequest) (*pb.TxnResponse, error
 	if !env.containsTxn(req) {
 		return nil, ErrOutOfSpan
 	}
+	if env.Intent != nil && (env.AtCeiling() || env.txnLocked(req)) {
+		return nil, ErrLocked
+	}
+	return p.execute(env, func(x *execution) (*pb.TxnResponse, error) { return x.txn(req, env.WantResponse) })
+}
+
+// execute runs the operations of a transaction as one write.
+func (p *Applier) execute(env *Env, run func(*execution) (*pb.TxnResponse, error)) (*pb.TxnResponse, error) {
 	w := p.begin(env)
 	w.respondNow = true
 	x := execution{view: &w.view, env: env, w: w}
@@ -135,7 +149,7 @@ func (p *Applier) applyTxn(env *Env, req *pb.TxnRequest) (*pb.TxnResponse, error
 	if env.Events != nil {
 		first = len(*env.Events)
 	}
-	resp, err := x.txn(req, env.WantResponse)
+	resp, err := run(&x)
 	w.end()
 	if env.Events != nil {
 		*env.Events = append((*env.Events)[:first], finalEvents((*env.Events)[first:])...)
@@ -151,6 +165,8 @@ func applyCompaction(env *Env, req *pb.CompactionRequest) (*pb.CompactionRespons
 		return nil, rpctypes.ErrGRPCCompacted
 	case rev > env.Counters.Revision:
 		return nil, rpctypes.ErrGRPCFutureRev
+	case env.Intent != nil: // it may read at an older revision
+		return nil, ErrLocked
 	}
 	env.Counters.Compacted = rev
 	if !env.WantResponse {

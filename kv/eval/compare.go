@@ -5,7 +5,17 @@ import (
 	"cmp"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/kvpb"
 )
+
+// Touch returns a comparison that holds without reading anything. It only adds the keys of a request to those of a transaction.
+func Touch(key, rangeEnd []byte) *pb.Compare {
+	return &pb.Compare{Key: key, RangeEnd: rangeEnd, Target: pb.Compare_VERSION, Result: resultAlways}
+}
+
+// resultAlways is a result that etcd does not know, so it always holds.
+const resultAlways pb.Compare_CompareResult = 100
 
 // compareAll evaluates comparisons until one fails.
 func (v *view) compareAll(compares []*pb.Compare) (bool, error) {
@@ -17,46 +27,55 @@ func (v *view) compareAll(compares []*pb.Compare) (bool, error) {
 	return true, nil
 }
 
-// compare evaluates a comparison. With a range end, it must hold for every key of the span. A missing key compares like one that was never
-// written, with all numbers zero. A comparison with the value of a missing key fails.
+// compare evaluates a comparison. With a range end, it must hold for every key of the span.
 func (v *view) compare(c *pb.Compare) (bool, error) {
+	result, err := v.compareKeys(c)
+	return Holds(c, result), err
+}
+
+// compareKeys evaluates a comparison for the keys that exist.
+func (v *view) compareKeys(c *pb.Compare) (result kvpb.CompareResult, err error) {
+	if c.GetResult() == resultAlways && c.GetTarget() == pb.Compare_VERSION {
+		return resultOf(true), nil
+	}
 	if len(c.GetRangeEnd()) == 0 {
 		rec, ok, err := v.find.findLive(v.ks, c.GetKey(), v.current)
-		if err != nil {
-			return false, err
+		if err != nil || !ok {
+			return result, err
 		}
-		if !ok {
-			return compareMissing(c), nil
-		}
-		return compareRecord(c, &rec), nil
+		return resultOf(compareRecord(c, &rec)), nil
 	}
 	s, err := v.scan(c.GetKey(), c.GetRangeEnd(), v.current)
 	if err != nil {
-		return false, err
+		return result, err
 	}
-	empty, holds := true, true
-	for holds && s.next() {
-		empty = false
+	for result != kvpb.CompareResult_COMPARE_RESULT_FAILS && s.next() {
 		var rec Record
 		if rec, err = s.record(); err != nil {
 			break
 		}
-		holds = compareRecord(c, &rec)
+		result = resultOf(compareRecord(c, &rec))
 	}
 	if cerr := s.close(); err == nil {
 		err = cerr
 	}
-	if err != nil {
-		return false, err
-	}
-	if empty {
-		return compareMissing(c), nil
-	}
-	return holds, nil
+	return result, err
 }
 
-func compareMissing(c *pb.Compare) bool {
-	return c.GetTarget() != pb.Compare_VALUE && compareRecord(c, &Record{})
+func resultOf(holds bool) kvpb.CompareResult {
+	if holds {
+		return kvpb.CompareResult_COMPARE_RESULT_HOLDS
+	}
+	return kvpb.CompareResult_COMPARE_RESULT_FAILS
+}
+
+// Holds reports whether a comparison holds, given its result for the keys that exist. A missing key compares like one that was never written, with
+// all numbers zero. A comparison with the value of a missing key fails.
+func Holds(c *pb.Compare, result kvpb.CompareResult) bool {
+	if result == kvpb.CompareResult_COMPARE_RESULT_UNSPECIFIED {
+		return c.GetTarget() != pb.Compare_VALUE && compareRecord(c, &Record{})
+	}
+	return result == kvpb.CompareResult_COMPARE_RESULT_HOLDS
 }
 
 // compareRecord compares a version with the operand of the request. An operand of another kind than the target counts as zero or empty. With

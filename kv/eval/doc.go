@@ -10,8 +10,8 @@
 // A read uses a given revision or the latest. All versions of a key are kept (kv/keys has the layout, Record the value) until a compaction
 // removes them: the command raises the compacted revision at once, and CompactStep removes unreadable versions in the background.
 //
-// Refusals are errors of etcd's rpctypes, with etcd's code and text, except ErrOutOfSpan, which the caller converts because it knows the
-// descriptor. Any other error means that the engine failed or that stored bytes are corrupt. The caller must then drop the batch, which may
+// Refusals are errors of etcd's rpctypes, with etcd's code and text, except ErrOutOfSpan and ErrLocked, which the caller converts.
+// Any other error means that the engine failed or that stored bytes are corrupt. The caller must then drop the batch, which may
 // hold part of the command.
 //
 // Where etcd contradicts its documentation, this package follows what etcd does, because clients rely on it:

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
@@ -13,13 +14,11 @@ import (
 
 // Refused reports whether err is the deterministic outcome of a command that wrote nothing. Any other error means that the engine failed or
 // that stored data is corrupt.
-func Refused(err error) bool {
-	switch err {
-	case ErrOutOfSpan, rpctypes.ErrGRPCCompacted, rpctypes.ErrGRPCFutureRev, rpctypes.ErrGRPCKeyNotFound, rpctypes.ErrGRPCLeaseNotFound,
-		rpctypes.ErrGRPCRequestTooLarge:
-		return true
-	}
-	return false
+func Refused(err error) bool { return err != nil && slices.Contains(refusals, err) }
+
+var refusals = []error{
+	ErrOutOfSpan, ErrLocked, rpctypes.ErrGRPCCompacted, rpctypes.ErrGRPCFutureRev, rpctypes.ErrGRPCKeyNotFound, rpctypes.ErrGRPCLeaseNotFound,
+	rpctypes.ErrGRPCRequestTooLarge,
 }
 
 // ErrOutOfSpan means that a command accesses keys outside of the range. It has no effect. The caller, which knows the descriptor, converts it
@@ -70,6 +69,7 @@ func (c *Counters) Unmarshal(b []byte) error {
 type Env struct {
 	Range      base.RangeID // the range whose leases are used; not needed by commands without a lease
 	Keyspace   base.KeyspaceID
+	Converted  bool   // revisions are times, although Keyspace is a single one
 	Start, End []byte // the range's span of user keys; an empty End means the end of the keyspace
 
 	// Counters are those of the reader's state. A write with an effect raises Revision, a compaction raises Compacted.
@@ -86,6 +86,9 @@ type Env struct {
 	EventsOmitted bool
 	// DeleteBytes limits how much a command deletes at once (deleteCost); 0 means no limit.
 	DeleteBytes int
+
+	// Intent is the transaction over several ranges that the range has prepared, or nil.
+	Intent *kvpb.TxnIntent
 
 	// WantResponse is false if no client waits for the response. Data that only the response needs is then not read.
 	WantResponse bool
@@ -104,10 +107,10 @@ type Event struct {
 	Prev   *Record // the previous version, if requested and if it existed
 }
 
-// NextRevision returns the revision for the command's writes.
+// NextRevision returns the revision for the command's writes. It ignores the time under an intent, whose ceiling leaves room for few revisions.
 func (e *Env) NextRevision() base.Revision {
 	next := e.Counters.Revision + 1
-	if !e.Keyspace.Single() {
+	if (!e.Keyspace.Single() || e.Converted) && e.Intent == nil {
 		next = max(next, base.Revision(e.NowMicros))
 	}
 	return next

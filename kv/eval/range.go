@@ -21,6 +21,9 @@ func Range(r engine.Reader, env *Env, req *pb.RangeRequest) (*pb.RangeResponse, 
 	if !env.contains(req.GetKey(), req.GetRangeEnd()) {
 		return nil, ErrOutOfSpan
 	}
+	if !req.GetSerializable() && env.readLocked(req) {
+		return nil, ErrLocked
+	}
 	v := newView(r, env)
 	resp, err := v.readRange(req)
 	if cerr := v.find.close(); err == nil && cerr != nil {
@@ -35,6 +38,9 @@ func Range(r engine.Reader, env *Env, req *pb.RangeRequest) (*pb.RangeResponse, 
 func Page(r engine.Reader, env *Env, req *pb.RangeRequest, mostBytes int) (*pb.RangeResponse, error) {
 	if !env.contains(req.GetKey(), req.GetRangeEnd()) {
 		return nil, ErrOutOfSpan
+	}
+	if !req.GetSerializable() && env.readLocked(req) {
+		return nil, ErrLocked
 	}
 	v := newView(r, env)
 	v.pageBytes = max(1, mostBytes)

@@ -32,6 +32,19 @@ func (e *Env) contains(key, end []byte) bool {
 	return bytes.Compare(key, e.End) < 0 && bytes.Compare(end, e.End) <= 0
 }
 
+// Within reports whether [start, end) contains all keys that any branch of a transaction may access. An empty end is the end of the keyspace.
+func Within(t *pb.TxnRequest, start, end []byte) bool {
+	return (&Env{Start: start, End: end}).containsTxn(t)
+}
+
+// Bounds returns the keys of a request as [start, end), where an empty end is the end of the keyspace. An inverted span belongs to its key.
+func Bounds(key, rangeEnd []byte) (start, end []byte) {
+	if isUnbounded(rangeEnd) || bytes.Compare(key, rangeEnd) < 0 {
+		return key, upperBound(rangeEnd)
+	}
+	return key, append(key[:len(key):len(key)], 0)
+}
+
 // containsTxn reports whether the range contains all keys that any branch of the transaction may access.
 func (e *Env) containsTxn(t *pb.TxnRequest) bool {
 	if len(e.Start) == 0 && len(e.End) == 0 {

@@ -23,6 +23,9 @@ func ReadTxn(r engine.Reader, env *Env, req *pb.TxnRequest) (*pb.TxnResponse, er
 	if !env.containsTxn(req) {
 		return nil, ErrOutOfSpan
 	}
+	if env.Intent != nil && env.txnLocked(req) {
+		return nil, ErrLocked
+	}
 	v := newView(r, env)
 	x := execution{view: &v, env: env}
 	resp, err := x.txn(req, true)

@@ -41,9 +41,11 @@ const (
 	rangeDescriptor      = 'd'
 	rangeLeaseDetached   = 'e'
 	rangeLeaseAttachment = 'g'
+	rangeTxnIntent       = 'i'
 	rangeLeaseKey        = 'k'
 	rangeLease           = 'l'
 	rangeLeaseGrants     = 'n'
+	rangeTxnRecords      = 't'
 )
 
 // StoreIdentity is the key of the store's metapb.StoreIdentity.
@@ -176,6 +178,12 @@ func RangeCounters(r base.RangeID) []byte { return append(rangeKey(r, 1), rangeC
 
 // RangeDescriptor is the key of a range's descriptor.
 func RangeDescriptor(r base.RangeID) []byte { return append(rangeKey(r, 1), rangeDescriptor) }
+
+// RangeTxnIntent is the key of a range's kvpb.TxnIntent. It is absent if there is none.
+func RangeTxnIntent(r base.RangeID) []byte { return append(rangeKey(r, 1), rangeTxnIntent) }
+
+// RangeTxnRecords is the key of a range's kvpb.TxnRecords. It is absent if there are none.
+func RangeTxnRecords(r base.RangeID) []byte { return append(rangeKey(r, 1), rangeTxnRecords) }
 
 // RangeLocalSpan contains the replicated state of a range, except data.
 func RangeLocalSpan(r base.RangeID) Span { return Span{rangeKey(r, 0), prefixEnd(rangeKey(r, 0))} }

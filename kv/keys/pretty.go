@@ -142,6 +142,10 @@ func rangeName(b byte) string {
 		return "leasedetached"
 	case rangeLeaseGrants:
 		return "leasegrants"
+	case rangeTxnIntent:
+		return "txnintent"
+	case rangeTxnRecords:
+		return "txnrecords"
 	}
 	return ""
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/linearizability"
 )
 
-// Snapshots checks reads of many keys, and writes of single keys without deletions:
+// Snapshots checks reads of many keys, and writes without deletions:
 //   - They are strictly serializable: in some order, consistent with real time, each read returns the latest writes of all its
 //     keys. Revisions order the writes of each key, so all dependencies are known, and an order exists if they have no cycle.
 //   - Reads at the same revision return the same result, including the read whose response had that revision. So all pages
@@ -82,12 +82,17 @@ func (s *snapshots) addWrites() {
 	}
 }
 
-// checkComparisons checks that a successful comparison of a key's revision refers to the previous write.
+// checkComparisons checks that a successful comparison of a key's revision refers to the previous write. If the transaction does not write that key, the
+// comparison counts as a read.
 func (s *snapshots) checkComparisons() {
 	for _, key := range slices.Sorted(maps.Keys(s.versions)) {
 		before := write{}
 		for _, w := range s.versions[key] {
-			if t, ok := w.op.Request.(*pb.TxnRequest); ok && len(t.Compare) == 1 && t.Compare[0].Target == pb.Compare_MOD && t.Compare[0].GetModRevision() != before.rev {
+			switch t, ok := w.op.Request.(*pb.TxnRequest); {
+			case !ok || len(t.Compare) != 1 || t.Compare[0].Target != pb.Compare_MOD:
+			case string(t.Compare[0].Key) != key:
+				s.addDependencies(w.op, string(t.Compare[0].Key), t.Compare[0].GetModRevision())
+			case t.Compare[0].GetModRevision() != before.rev:
 				ops := []*linearizability.Op{w.op}
 				if before.op != nil {
 					ops = []*linearizability.Op{before.op, w.op}

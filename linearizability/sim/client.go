@@ -51,10 +51,15 @@ func (c *client) next() {
 	})
 }
 
-// pause returns the time of the next request. Clients with multi-range reads act in simultaneous bursts, so that reads overlap writes.
+// actsInBursts reports whether the clients of a range act in simultaneous bursts, so that requests for several ranges overlap.
+func (r *rangeInfo) actsInBursts() bool {
+	return r.workloadName == snapshot || r.crossesRanges && !r.usesLeases && !r.usesWatches
+}
+
+// pause returns the time of the next request.
 func (c *client) pause() time.Duration {
 	w := c.w
-	if c.r.workloadName != snapshot {
+	if !c.r.actsInBursts() {
 		return w.now + exponential(c.rand, w.plan.Think) + time.Microsecond
 	}
 	if burst := 10 * w.plan.Think; c.rand.Int63n(10) == 0 {

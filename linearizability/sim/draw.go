@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"slices"
 	"sort"
 	"time"
 
@@ -12,6 +13,7 @@ type Only struct {
 	Classes  []string // of faults, such as F01; none means all
 	Shards   bool     // every plan has shards
 	Rollouts bool     // every plan has schedulers and rollouts; otherwise none has rollouts
+	Txns     bool     // every plan has transactions over several ranges
 }
 
 // Draw returns the plan of a seed.
@@ -19,6 +21,9 @@ func Draw(seed uint64, only Only) *Plan {
 	r := base.NewRand(mix(seed))
 	p := &Plan{Version: PlanVersion, Seed: seed, Nodes: 3 + int(r.Int63n(3)), Ranges: 1 + int(r.Int63n(3)), Clients: 1 + int(r.Int63n(5)),
 		Length: between(r, 20*time.Second, 40*time.Second), Ops: 300 + int(r.Int63n(1200)), LogKeep: []int{5, 20, 100, 1000}[r.Int63n(4)]}
+	if only.Txns {
+		p.Ranges = max(p.Ranges, 2)
+	}
 	p.Think = time.Duration(int64(p.Length)*int64(p.Ranges*p.Clients)/int64(p.Ops)) * 3 / 4
 	p.Pebble = r.Int63n(50) == 0
 	names := []string{"register", "set", "append", "txn", "bank", "monotonic"}
@@ -37,8 +42,8 @@ func Draw(seed uint64, only Only) *Plan {
 		p.Clock = append(p.Clock, ClockPlan{Offset: between(r, 0, time.Hour), Drift: int(r.Int63n(2000) - 1000)})
 	}
 	var pool []*kind
-	share := 1 + r.Int63n(4)                                                                                                              // of four
-	for i := range kinds[:len(kinds)-len(splitKinds)-len(mergeKinds)-len(placeKinds)-len(targetedKinds)-len(copyKinds)-len(shardKinds)] { // the others are drawn below
+	share := 1 + r.Int63n(4)                                                                                                                            // of four
+	for i := range kinds[:len(kinds)-len(splitKinds)-len(mergeKinds)-len(placeKinds)-len(targetedKinds)-len(copyKinds)-len(shardKinds)-len(txnKinds)] { // the others are drawn below
 		if only.allows(kinds[i].Class) && r.Int63n(4) < share {
 			pool = append(pool, &kinds[i])
 		}
@@ -70,6 +75,7 @@ func Draw(seed uint64, only Only) *Plan {
 	drawTargeted(r, p, only)
 	drawCopies(r, p, only)
 	drawShards(r, p, only)
+	drawTxns(p, only)
 	drawRollouts(p, only)
 	drawLogFormats(p)
 	sort.SliceStable(p.Faults, func(i, j int) bool { return p.Faults[i].At < p.Faults[j].At })
@@ -80,9 +86,20 @@ func Draw(seed uint64, only Only) *Plan {
 func drawLogFormats(p *Plan) {
 	r := base.NewRand(mix(p.Seed + 1<<40))
 	p.SegmentBytes = []int{0, 128, 128, 512, 512, 2048, 2048, 8192}[r.Int63n(8)]
+	if slices.ContainsFunc(p.Workload, crossesRanges) { // they need the new version too
+		p.SegmentBytes = max(p.SegmentBytes, 128)
+	}
 	if r.Int63n(4) == 0 {
 		p.FinalizeAt = between(r, 0, p.Length)
 	}
+}
+
+// clusterVersion returns the finalized version that the node knows of.
+func (n *node) clusterVersion() base.Version {
+	if plan := n.w.plan; plan.SegmentBytes == 0 || n.w.now < plan.FinalizeAt+plan.FinalizeAt/20*time.Duration(n.i) {
+		return base.VersionFirst
+	}
+	return base.VersionLogFormats
 }
 
 // drawWatches replaces some workloads by watches and locks.

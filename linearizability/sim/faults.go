@@ -474,7 +474,7 @@ var kinds = append([]kind{
 			restart(n)
 		}, true
 	}},
-}, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds, placeKinds, targetedKinds, copyKinds, shardKinds)...)
+}, slices.Concat(oneWayKinds, leaseKinds, splitKinds, mergeKinds, placeKinds, targetedKinds, copyKinds, shardKinds, txnKinds)...)
 
 // scatter moves a range to three random nodes.
 func (in *injector) scatter(r *rangeInfo) {

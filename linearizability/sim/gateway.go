@@ -26,14 +26,15 @@ import (
 // gateway replaces node/server and node/router: it sends requests to the node that can serve them. It uses the product's meta/route for
 // all decisions, and callbacks where the router blocks goroutines. The Jepsen tests cover the router itself.
 type gateway struct {
-	p              *process
-	cache          *route.Cache
-	waiting        []*call // calls that wait for a leader or a descriptor, in order
-	remoteCalls    map[uint64]*call
-	nextID         uint64
-	clientCalls    []*call // unanswered calls from clients, in order
-	nextReplica    uint64  // round-robin counter for requests that any replica can serve
-	leaseExecutors map[*leaseExecutor]func()
+	p           *process
+	cache       *route.Cache
+	waiting     []*call // calls that wait for a leader or a descriptor, in order
+	remoteCalls map[uint64]*call
+	nextID      uint64
+	clientCalls []*call               // unanswered calls from clients, in order
+	nextReplica uint64                // round-robin counter for requests that any replica can serve
+	recovering  bool                  // a look for overdue transactions is queued
+	coroutines  map[*coroutine]func() // with the function that stops each
 }
 
 // call is a request in progress.
@@ -64,7 +65,7 @@ const deleteBytes = 1
 var errDeadline = errors.New("deadline exceeded")
 
 func newGateway(p *process) *gateway {
-	g := &gateway{p: p, cache: route.NewCache(base.DescriptorCache), remoteCalls: make(map[uint64]*call), leaseExecutors: make(map[*leaseExecutor]func())}
+	g := &gateway{p: p, cache: route.NewCache(base.DescriptorCache), remoteCalls: make(map[uint64]*call), coroutines: make(map[*coroutine]func())}
 	for _, r := range p.n.w.ranges {
 		if r.id < firstSplitRange {
 			g.cache.Put(r.initial) // as if learned from other nodes
@@ -324,6 +325,7 @@ func (g *gateway) serveLocal(id base.RangeID, c *call, deadline base.Instant, do
 		done(g.read(id, c.req))
 		return
 	}
+	done = g.awaitingLocks(id, c, deadline, done)
 	if lease, ok := p.store.Lease(id); ok && lease.CaughtUp() {
 		g.readUnderLease(id, c, deadline, lease, done)
 		return
@@ -471,7 +473,7 @@ func (g *gateway) onError(c *call, err error) {
 	}
 	next := c.route.Failed(g.cache, err, g.now())
 	var several *base.SeveralRanges
-	if errors.As(next.Err, &several) && g.startMultiRangeRead(c, several) {
+	if errors.As(next.Err, &several) && g.startMultiRangeRead(c, several) || g.startReadTxn(c, next.Err) {
 		return
 	}
 	if next.Err != nil {
@@ -560,8 +562,10 @@ var errDied = &base.Ambiguous{Cause: errors.New("connection reset")}
 
 // resetClients resets the connections of all clients.
 func (g *gateway) resetClients() {
-	g.p.n.w.result.Seen["lease operations interrupted by a crash"] += len(g.leaseExecutors)
-	g.stopLeaseExecutors()
+	for co := range g.coroutines {
+		g.p.n.w.count(co.name + " interrupted by a crash")
+	}
+	g.stopCoroutines()
 	open := g.clientCalls
 	g.clientCalls = nil
 	for _, c := range open {

@@ -1,8 +1,6 @@
 package sim
 
 import (
-	"iter"
-
 	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -11,53 +9,22 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/lease"
 )
 
-// The product's lease coordinator (node/lease) handles client leases with keys in several ranges. It expects a goroutine that may block.
-// Here it runs as a coroutine, which resumes when a response arrives. So a crash may happen between any two steps.
+// The product's lease coordinator (node/lease) handles client leases with keys in several ranges.
 
 // leaseExecutor implements lease.Executor for a call of a client or of the lessor.
 type leaseExecutor struct {
-	g        *gateway
-	ks       base.KeyspaceID
-	caller   *call         // nil for the lessor
-	write    *kvpb.Command // the command of caller
-	yield    func(leaseStep) bool
-	next     func() (leaseStep, bool)
-	response proto.Message // response to the previous step
-	err      error
+	*coroutine
+	write *kvpb.Command // the command of caller
 }
-
-// leaseStep starts a step, which calls done with its response.
-type leaseStep func(done func(proto.Message, error))
 
 // coordinateLease runs do as a coroutine, and then the function that do returns, unless the process ends first.
 func (g *gateway) coordinateLease(ks base.KeyspaceID, c *call, write *kvpb.Command, do func(lease.Coordinator) (then func())) {
-	s := &leaseExecutor{g: g, ks: ks, caller: c, write: write}
-	var then func()
-	next, stop := iter.Pull(func(yield func(leaseStep) bool) {
-		s.yield = yield
-		then = do(lease.Coordinator{Keyspace: ks, Executor: s})
-	})
-	s.next = next
-	g.leaseExecutors[s] = stop
-	s.resume(func() {
-		delete(g.leaseExecutors, s)
-		then()
-	})
-}
-
-// resume runs the coroutine until its next step, and calls end after the last one.
-func (s *leaseExecutor) resume(end func()) {
-	begin, more := s.next()
-	if !more {
-		end()
-		return
-	}
-	begin(func(m proto.Message, err error) {
-		s.response, s.err = m, err
-		s.resume(end)
+	g.startCoroutine(ks, c, "lease operations", func(co *coroutine) func() {
+		return do(lease.Coordinator{Keyspace: ks, Executor: &leaseExecutor{co, write}})
 	})
 }
 
@@ -74,7 +41,7 @@ func (g *gateway) writeWithLeases(c *call) {
 }
 
 // do executes a call and returns its response. It uses the deadline of the caller.
-func (s *leaseExecutor) do(x *call) (proto.Message, error) {
+func (s *leaseExecutor) do(x *call) (m proto.Message, err error) {
 	now := s.g.now()
 	x.ks = s.ks
 	if s.caller == nil {
@@ -82,19 +49,22 @@ func (s *leaseExecutor) do(x *call) (proto.Message, error) {
 	} else if x.deadline = s.caller.deadline; s.caller.ended || now >= x.deadline {
 		return nil, errDeadline
 	}
-	if !s.yield(func(done func(proto.Message, error)) {
-		x.done = done
+	if !s.await(func(resume func()) {
+		x.done = func(response proto.Message, failure error) {
+			m, err = response, failure
+			resume()
+		}
 		s.g.begin(x)
 	}) {
 		return nil, errDied
 	}
-	return s.response, s.err
+	return m, err
 }
 
 // Propose implements lease.Executor.
 func (s *leaseExecutor) Propose(key []byte, cmd *kvpb.Command) (proto.Message, error) {
-	if cmd == s.write { // keep the bytes that were recorded for the client
-		return s.do(&call{key: key, req: s.caller.req, write: true, data: s.caller.data})
+	if cmd == s.write {
+		return s.proposeWrite(key, cmd)
 	}
 	s.count(cmd)
 	cmd.NowMicros, cmd.DeleteBytes = s.g.micros(), deleteBytes
@@ -103,6 +73,30 @@ func (s *leaseExecutor) Propose(key []byte, cmd *kvpb.Command) (proto.Message, e
 		return nil, err
 	}
 	return s.do(&call{key: key, write: true, data: data})
+}
+
+// proposeWrite proposes the client's command, as a transaction over several ranges if the router would.
+func (s *leaseExecutor) proposeWrite(key []byte, cmd *kvpb.Command) (proto.Message, error) {
+	may := s.AllowsTxns() && txn.Supports(cmd)
+	if d := s.g.cache.Find(s.ks, key); !may || d == nil || !txn.Exceeds(cmd, d) {
+		m, err := s.do(&call{key: key, req: s.caller.req, write: true, data: s.caller.data}) // the bytes that were recorded for the client
+		if !may || !isSeveral(err) {
+			return m, err
+		}
+	}
+	s.name = "transactions"
+	m, err := txn.Write(txnExecutor{s.coroutine}, cmd)
+	s.g.countTxn(err)
+	return m, err
+}
+
+// AllowsTxns implements lease.Executor.
+func (s *leaseExecutor) AllowsTxns() bool { return s.g.p.store.AllowsTxns() }
+
+// DetachAll implements lease.Executor.
+func (s *leaseExecutor) DetachAll(l *kvpb.LeaseRecord) (int64, error) {
+	s.g.p.n.w.count("leases ended by a transaction")
+	return txn.Detach(txnExecutor{s.coroutine}, l)
 }
 
 // count counts the steps of client leases.
@@ -146,12 +140,4 @@ func (s *leaseExecutor) Descriptor(key []byte) (*metapb.RangeDescriptor, error) 
 		return nil, err
 	}
 	return m.(*metapb.RangeDescriptor), nil
-}
-
-// stopLeaseExecutors ends all coroutines when the process ends.
-func (g *gateway) stopLeaseExecutors() {
-	for _, stop := range g.leaseExecutors {
-		stop()
-	}
-	clear(g.leaseExecutors)
 }

@@ -29,10 +29,10 @@ type leaseServer struct {
 
 func newLeaseServer(p *process) *leaseServer {
 	l := &leaseServer{p: p}
-	l.lessor = lease.NewLessor(lease.Config{Store: p.store, Cluster: l, HibernateAfter: p.n.w.plan.HibernateAfter, End: func(ks base.KeyspaceID, rec *kvpb.LeaseRecord, done func(error)) {
+	l.lessor = lease.NewLessor(lease.Config{Store: p.store, Cluster: l, HibernateAfter: p.n.w.plan.HibernateAfter, End: func(ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse, done func(error)) {
 		p.callbacks = append(p.callbacks, func() {
 			p.gateway.coordinateLease(ks, nil, nil, func(lc lease.Coordinator) func() {
-				_, err := lc.End(rec)
+				_, err := lc.End(ending)
 				return func() { done(err) }
 			})
 		})
@@ -178,7 +178,7 @@ func (g *gateway) keepAlive(c *call, id int64, done func(ttl int64, err error)) 
 }
 
 // EndLease implements lease.Cluster. The stepped lessor does not call it.
-func (l *leaseServer) EndLease(context.Context, base.KeyspaceID, *kvpb.LeaseRecord) (int64, error) {
+func (l *leaseServer) EndLease(context.Context, base.KeyspaceID, *kvpb.LeaseRevokeResponse) (int64, error) {
 	return 0, errors.ErrUnsupported
 }
 

@@ -10,7 +10,9 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/multirange"
+	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -82,7 +84,7 @@ func (g *gateway) execute(c *call, a multirange.Request) {
 		x := multirange.Response{Err: err}
 		switch m := m.(type) {
 		case *rangepb.BlockWritesResponse:
-			x.Grant = &multirange.Grant{Node: s.multi.lastNode, Descriptor: m.Descriptor_, Revision: m.Revision}
+			x.Grant = &multirange.Grant{Node: s.multi.lastNode, Descriptor: m.Descriptor_, Revision: m.Revision, Locked: m.Locked}
 		case *pb.RangeResponse:
 			x.Response = m
 		}
@@ -105,6 +107,12 @@ func (g *gateway) execute(c *call, a multirange.Request) {
 	case multirange.ReadPart:
 		s.req, s.multi.part = a.Request, true
 		g.begin(s)
+	case multirange.Lock:
+		g.p.n.w.count("multi-range reads that met a transaction")
+		g.startCoroutine(c.ks, c, "transactions", func(co *coroutine) func() {
+			revision, err := txn.FixRevision(txnExecutor{co}, a.Request.Key, a.Request.RangeEnd)
+			return func() { answer(multirange.Response{Revision: revision, Err: err}) }
+		})
 	case multirange.Pause:
 		g.p.later(a.For, func() { answer(multirange.Response{}) })
 	}
@@ -120,7 +128,7 @@ func (n *node) requestDelay() time.Duration {
 }
 
 func (g *gateway) bumpCommand(a *multirange.Request) []byte {
-	data, err := proto.Marshal(a.Command(g.micros()))
+	data, err := proto.Marshal(a.Command(g.micros() + eval.RevisionLead))
 	if err != nil {
 		panic(err)
 	}

@@ -169,14 +169,6 @@ func (n *node) start() {
 	p.afterEvent()
 }
 
-// clusterVersion returns the finalized version that the node knows of.
-func (n *node) clusterVersion() base.Version {
-	if plan := n.w.plan; plan.SegmentBytes == 0 || n.w.now < plan.FinalizeAt+plan.FinalizeAt/20*time.Duration(n.i) {
-		return base.VersionFirst
-	}
-	return base.VersionLogFormats
-}
-
 // do runs f as an event of the process. It drops f if the process has ended, and delays f while the process is paused.
 func (p *process) do(f func()) {
 	if p.n.process != p {
@@ -231,6 +223,7 @@ func (p *process) afterEvent() {
 		})
 	}
 	p.leaseServer.schedule()
+	p.gateway.scheduleRecovery()
 	p.agent.lendIfDue()
 	n.w.rules.checkLeases(p)
 	for _, m := range p.driver.Sends() {

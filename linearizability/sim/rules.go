@@ -36,8 +36,9 @@ type rules struct {
 	positions      map[keyspaceData]int64  // position at which each command was last applied
 	offset         map[base.RangeID]int64  // added to an index, gives the position in the keyspace: it continues after splits and merges
 	tiling         *tiling
-	refused        map[uint64]bool // puts that were applied without effect, because the range did not contain their keys or was frozen
-	logEnds        []rangeIndex    // new ends of the logs that this pass has overwritten
+	refused        map[uint64]bool       // puts that were applied without effect, because the range did not contain their keys or was frozen
+	prepared       map[base.RangeID]bool // ranges with a TxnPrepare in their logs
+	logEnds        []rangeIndex          // new ends of the logs that this pass has overwritten
 	leaseHolders   map[base.RangeID]base.NodeID
 	leaderless     map[nodeRange]leaselessLeader
 }
@@ -93,7 +94,7 @@ func newRules(w *world) *rules {
 		w: w, leaders: make(map[rangeTerm]base.NodeID), entries: make(map[rangeIndex]entrySum), sums: make(map[rangeIndex]uint64),
 		owners: make(map[rangeReplica]base.NodeID), tombstones: make(map[nodeRange]base.ReplicaID), replicaChanges: make(map[base.RangeID]replicaChange),
 		crashApplied: make(map[nodeRange]uint64), committed: make(map[base.RangeID]uint64), puts: make(map[rangeData]uint64), positions: make(map[keyspaceData]int64), offset: make(map[base.RangeID]int64),
-		refused: make(map[uint64]bool), leaseHolders: make(map[base.RangeID]base.NodeID), leaderless: make(map[nodeRange]leaselessLeader),
+		refused: make(map[uint64]bool), prepared: make(map[base.RangeID]bool), leaseHolders: make(map[base.RangeID]base.NodeID), leaderless: make(map[nodeRange]leaselessLeader),
 	}
 }
 
@@ -334,7 +335,10 @@ func (r *rules) recordCommand(id base.RangeID, e *raftpb.Entry, n int64, command
 		right := base.RangeID(m.Right.Descriptor_.RangeId)
 		r.offset[id] = max(r.offset[id], r.offset[right]+int64(r.committed[right])-int64(e.GetIndex()))
 	}
-	if cmd.GetPut() == nil {
+	if cmd.GetTxnPrepare() != nil {
+		r.prepared[id] = true
+	}
+	if cmd.GetPut() == nil || r.prepared[id] { // the store repeats a put that meets a lock
 		return
 	}
 	if first, ok := r.puts[at]; ok && !r.refused[at.sum] {

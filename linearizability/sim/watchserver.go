@@ -217,6 +217,10 @@ func (g *gateway) currentRevision(a *watchhub.Request) *call {
 
 // bumpIdleRanges bumps the revision of idle ranges, like the router, so that a watch can make progress.
 func (g *gateway) bumpIdleRanges(ks base.KeyspaceID, quiet []watchhub.IdleSpan, done func(error)) {
+	if !ks.Splits() {
+		done(nil)
+		return
+	}
 	var failed error
 	closed, open := 0, 1
 	ended := func(err error) {

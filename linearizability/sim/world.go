@@ -73,6 +73,7 @@ type rangeInfo struct {
 	shard        *shardInfo // nil unless the range stands for a shard
 
 	usesWatches, usesLeases bool // whether the workload uses watches, client leases
+	crossesRanges           bool
 }
 
 // Limits that stop a run which does not terminate.
@@ -137,7 +138,7 @@ func (w *world) addRange(id base.RangeID, ks base.KeyspaceID, workload string) *
 			return r
 		}
 		r.workload, r.history = kind.New("", 0), &linearizability.History{Clock: func() time.Duration { return w.now }}
-		r.usesWatches, r.usesLeases = kind.UsesWatches, kind.UsesLeases
+		r.usesWatches, r.usesLeases, r.crossesRanges = kind.UsesWatches, kind.UsesLeases, kind.CrossesRanges
 	}
 	w.ranges, w.byID[id] = append(w.ranges, r), r
 	return r
@@ -297,7 +298,7 @@ func (w *world) addClients(r *rangeInfo) {
 		return
 	}
 	clients := w.plan.Clients
-	if r.workloadName == snapshot || r.usesWatches || r.usesLeases {
+	if r.actsInBursts() || r.usesWatches || r.usesLeases {
 		clients = max(clients, minConcurrentClients)
 	}
 	for i := range clients {
@@ -393,7 +394,7 @@ func (w *world) close() {
 		}
 		if n.process != nil {
 			n.process.leaseServer.lessor.Stop()
-			n.process.gateway.stopLeaseExecutors()
+			n.process.gateway.stopCoroutines()
 			n.process.driver.Stop()
 			n.process = nil
 		}

@@ -1,6 +1,7 @@
 package workloads
 
 import (
+	"cmp"
 	"fmt"
 
 	"google.golang.org/protobuf/proto"
@@ -32,6 +33,12 @@ func newAppend(prefix string, size int) linearizability.Workload { return newApp
 // newSpreadAppend returns a workload with several groups. Each group must be in one range.
 func newSpreadAppend(prefix string, size int) linearizability.Workload {
 	return newAppends(prefix, size, spreadGroups)
+}
+
+// newCrossAppend returns a workload whose groups may be split. They last longer, so that they are. Revisions are still ordered within a group, because
+// every request includes its first list.
+func newCrossAppend(prefix string, size int) linearizability.Workload {
+	return newAppends(prefix, cmp.Or(size, 150), 2)
 }
 
 // spreadGroups is the number of concurrent groups in workloads for many ranges: more than the usual number of clients, but few enough for

@@ -19,10 +19,11 @@ import (
 // leases. An owner writes to a register with its fencing token. Sessions keep their leases alive, pause for too long, disappear without
 // revoking their lease, or end properly.
 type lock struct {
-	prefix     string
-	manyRanges bool
-	sessions   map[int]*session
-	leases     []int64 // of all sessions
+	prefix      string
+	manyRanges  bool
+	splitQueues bool // the keys of a lock may lie in several ranges
+	sessions    map[int]*session
+	leases      []int64 // of all sessions
 }
 
 // session is the state of one client.
@@ -49,6 +50,10 @@ func newLock(prefix string, _ int) linearizability.Workload {
 
 func newSpreadLock(prefix string, _ int) linearizability.Workload {
 	return &lock{prefix: prefix, sessions: map[int]*session{}, manyRanges: true}
+}
+
+func newCrossLock(prefix string, _ int) linearizability.Workload {
+	return &lock{prefix: prefix, sessions: map[int]*session{}, manyRanges: true, splitQueues: true}
 }
 
 func (w *lock) dir(n int64) string      { return fmt.Sprintf("%sl/%d/", w.prefix, n) }
@@ -219,7 +224,7 @@ func (w *lock) Checkers() []linearizability.Checker {
 		checkers.Fencing(w.prefix+"l/", w.prefix+"r/"), checkers.Leases(w.prefix+"l/", w.manyRanges),
 	}
 	if w.manyRanges {
-		return append(out, checkers.RevisionsMultiRange(w.prefix, false))
+		return append(out, checkers.RevisionsMultiRange(w.prefix, w.splitQueues))
 	}
 	return append(out, checkers.Revisions(w.prefix))
 }

@@ -2,6 +2,7 @@ package workloads
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 
 	"google.golang.org/protobuf/proto"
@@ -19,6 +20,7 @@ type snapshots struct {
 	noSetup
 	prefix string
 	keys   int
+	txns   bool // some requests are transactions over several keys
 	values
 	lastRead map[int]*linearizability.Op // last read of each client, for a follow-up
 }
@@ -33,12 +35,21 @@ func newSnapshot(prefix string, size int) linearizability.Workload {
 	return &snapshots{prefix: prefix + "n/", keys: size, lastRead: map[int]*linearizability.Op{}}
 }
 
+func newCrossSnapshot(prefix string, size int) linearizability.Workload {
+	w := newSnapshot(prefix, cmp.Or(size, 6)).(*snapshots)
+	w.txns = true
+	return w
+}
+
 func (w *snapshots) key(i int64) string { return fmt.Sprintf("%s%03d", w.prefix, i) }
 
 // Next implements linearizability.Workload.
 func (w *snapshots) Next(client int, r *base.Rand) proto.Message {
 	seen := w.lastRead[client]
 	delete(w.lastRead, client)
+	if w.txns && r.Int63n(3) == 0 {
+		return w.txn(client, seen, r)
+	}
 	if seen != nil && r.Int63n(2) > 0 {
 		if req := w.followUp(client, seen, r); req != nil {
 			return req
@@ -59,6 +70,26 @@ func (w *snapshots) Next(client int, r *base.Rand) proto.Message {
 	default:
 		return &pb.RangeRequest{Key: []byte(key), RangeEnd: end(w.key(r.Int63n(int64(w.keys))))}
 	}
+}
+
+// txn returns a transaction that reads or writes two keys. It may depend on a key of the client's last read, which it need not write: that shows write
+// skew.
+func (w *snapshots) txn(client int, seen *linearizability.Op, r *base.Rand) *pb.TxnRequest {
+	n := int64(w.keys)
+	first := r.Int63n(n)
+	a, b := w.key(first), w.key((first+1+r.Int63n(n-1))%n)
+	reads := []*pb.RequestOp{read(get(a)), read(get(b))}
+	if r.Int63n(4) == 0 {
+		return &pb.TxnRequest{Success: reads}
+	}
+	t := &pb.TxnRequest{Success: []*pb.RequestOp{put(a, w.next(client)), put(b, w.next(client))}}
+	if seen != nil {
+		if kvs := seen.Response.(*pb.RangeResponse).Kvs; len(kvs) > 0 {
+			kv := kvs[r.Int63n(int64(len(kvs)))]
+			t.Compare, t.Failure = []*pb.Compare{unchanged(string(kv.Key), kv.ModRevision)}, reads
+		}
+	}
+	return t
 }
 
 // followUp derives a request from a client's last read: the next page, the same read at its revision, or a write if nothing has changed.

@@ -10,7 +10,8 @@ import (
 	"github.com/cairndb/cairn/linearizability/checkers"
 )
 
-// spreadBank (W4) has several banks in a keyspace with many ranges. Each bank must be in one range.
+// spreadBank (W4) has several banks in a keyspace with many ranges. Revisions are ordered within a bank, because every request
+// includes all of its accounts.
 type spreadBank struct {
 	prefix  string
 	banks   []*bank
@@ -18,8 +19,15 @@ type spreadBank struct {
 }
 
 func newSpreadBank(prefix string, _ int) linearizability.Workload {
+	return newBanks(prefix, spreadGroups)
+}
+
+// newCrossBank has few banks, so that most are split.
+func newCrossBank(prefix string, _ int) linearizability.Workload { return newBanks(prefix, 2) }
+
+func newBanks(prefix string, banks int) *spreadBank {
 	w := &spreadBank{prefix: prefix + "b/", current: map[int]int{}}
-	for i := range spreadGroups {
+	for i := range banks {
 		w.banks = append(w.banks, newBank(fmt.Sprintf("%s%d/", w.prefix, i), 0).(*bank))
 	}
 	return w

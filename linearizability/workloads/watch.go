@@ -25,6 +25,7 @@ type watchWorkload struct {
 	compactEvery int64 // one write in compactEvery is a compaction
 	resume       map[int]*followpb.FollowRequest
 	manyRanges   bool // the keyspace has many ranges, whose revisions are independent
+	splitGroups  bool // a group may lie in several of them
 }
 
 // Six groups of six keys: few keys have many events each, which tests previous versions.
@@ -39,6 +40,12 @@ func newWatch(prefix string, _ int) linearizability.Workload {
 
 func newSpreadWatch(prefix string, _ int) linearizability.Workload {
 	return &watchWorkload{prefix: prefix + "w/", compactEvery: 80, resume: map[int]*followpb.FollowRequest{}, manyRanges: true}
+}
+
+func newCrossWatch(prefix string, size int) linearizability.Workload {
+	w := newSpreadWatch(prefix, size).(*watchWorkload)
+	w.splitGroups = true
+	return w
 }
 
 // Next implements linearizability.Workload.
@@ -167,7 +174,7 @@ func (w *watchWorkload) Final() []proto.Message {
 // Checkers implements linearizability.Workload.
 func (w *watchWorkload) Checkers() []linearizability.Checker {
 	if w.manyRanges {
-		return append(checkers.AllMultiRange(w.prefix, false), checkers.Watches(w.prefix))
+		return append(checkers.AllMultiRange(w.prefix, w.splitGroups), checkers.Watches(w.prefix))
 	}
 	return append(checkers.All(w.prefix), checkers.Watches(w.prefix))
 }

@@ -35,6 +35,11 @@ func Kinds() []linearizability.Kind {
 		{Name: "spread-watch", About: "watch in a keyspace with many ranges", New: newSpreadWatch, SplitKey: splitAtGroup, UsesWatches: true},
 		{Name: "lock", About: "sessions compete for locks and write with fencing tokens: no lease ends early, and tokens never decrease", New: newLock, UsesLeases: true},
 		{Name: "spread-lock", About: "lock in a keyspace with many ranges: leases, locks and registers may be in different ranges", New: newSpreadLock, SplitKey: splitAtGroup, UsesLeases: true},
+		{Name: "cross-append", About: "append with the lists of a transaction in several ranges", New: newCrossAppend, SplitKey: splitAfterKey, CrossesRanges: true},
+		{Name: "cross-bank", About: "bank with its accounts in several ranges", New: newCrossBank, SplitKey: splitAfterKey, CrossesRanges: true},
+		{Name: "cross-snapshot", About: "snapshot with transactions over ranges between the requests for single keys", New: newCrossSnapshot, SplitKey: splitAfterKey, CrossesRanges: true},
+		{Name: "cross-watch", About: "watch with transactions and deletions over ranges: each arrives whole", New: newCrossWatch, SplitKey: splitAfterKey, CrossesRanges: true, UsesWatches: true},
+		{Name: "cross-lock", About: "lock with the queue of a lock in several ranges", New: newCrossLock, SplitKey: splitAfterKey, CrossesRanges: true, UsesLeases: true},
 		{Name: "monotonic", About: "counters that never decrease: all clients see the same order", New: newMonotonic},
 	}
 }
@@ -51,6 +56,9 @@ func Named(name string) (linearizability.Kind, bool) {
 
 // splitAtKey allows a split at any key.
 func splitAtKey(key []byte) []byte { return key }
+
+// splitAfterKey separates a key from the next one, even if it is the first of its requests.
+func splitAfterKey(key []byte) []byte { return append(bytes.Clone(key), 0) }
 
 // splitAtGroup allows a split only before a group: the keys that are equal up to the last slash.
 func splitAtGroup(key []byte) []byte { return key[:bytes.LastIndexByte(key, '/')+1] }

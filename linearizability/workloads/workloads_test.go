@@ -105,10 +105,13 @@ func newestBefore(h *linearizability.History, op *linearizability.Op, cut func([
 	return rev
 }
 
-// keyOf returns the key of a request for one key.
+// keyOf returns the first key of a request.
 func keyOf(req proto.Message) []byte {
 	if t, ok := req.(*pb.TxnRequest); ok && len(t.Compare) == 0 {
-		return t.Success[0].GetRequestPut().Key // from Setup
+		if read := t.Success[0].GetRequestRange(); read != nil {
+			return read.Key
+		}
+		return t.Success[0].GetRequestPut().Key
 	} else if ok {
 		return t.Compare[0].Key
 	}

@@ -37,6 +37,8 @@ type Replica struct {
 	applied  position
 	grants   int64 // sequence number of the last lease grant
 	bulk     *eval.BulkDeletes
+	intent   *kvpb.TxnIntent
+	records  *kvpb.TxnRecords     // nil if there are none
 	heads    *eval.LatestVersions // nil until UseCache or Apply
 
 	wantEvents, wantPrev bool
@@ -240,6 +242,9 @@ func (p *pass) command(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine bool
 	if _, ok := cmd.Body.(*kvpb.Command_ChangeReplicas); ok != (change != nil) && cmd.Body != nil {
 		return refused(errConfChange)
 	}
+	if c := cmd.GetTxnPrepare(); c != nil {
+		return p.prepare(c, cmd, mine)
+	}
 	if _, unfreezes := cmd.Body.(*kvpb.Command_Unfreeze); desc.IsFrozen(p.desc) && !unfreezes {
 		return refused(desc.FrozenError(p.desc))
 	}
@@ -250,6 +255,10 @@ func (p *pass) command(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine bool
 			return refused(errManaged)
 		}
 	}
+	return p.dispatch(cmd, change, mine)
+}
+
+func (p *pass) dispatch(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine bool) (cmdResult, error) {
 	switch body := cmd.Body.(type) {
 	case *kvpb.Command_Put, *kvpb.Command_DeleteRange, *kvpb.Command_Txn, *kvpb.Command_Compaction:
 		return p.evaluate(cmd, mine)
@@ -287,6 +296,12 @@ func (p *pass) command(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine bool
 		return p.publishAll(body.PublishDescriptors, cmd)
 	case *kvpb.Command_UnpublishDescriptor:
 		return p.unpublish(body.UnpublishDescriptor, cmd)
+	case *kvpb.Command_Convert:
+		return p.convert(body.Convert)
+	case *kvpb.Command_TxnResolve:
+		return p.resolve(body.TxnResolve, cmd, mine)
+	case *kvpb.Command_TxnForget:
+		return p.forget(body.TxnForget)
 	case *kvpb.Command_SetShardLeader:
 		return p.setShardLeader(body.SetShardLeader)
 	case *kvpb.Command_ChangeShard:

@@ -56,7 +56,7 @@ func (p *pass) continueDelete(cmd *kvpb.Command, c *kvpb.ContinueDelete) (cmdRes
 
 // update copies the state changed by a command from its environment.
 func (p *pass) update(env *eval.Env) {
-	p.counters, p.bulk = env.Counters, env.Bulk
+	p.counters, p.bulk, p.intent = env.Counters, env.Bulk, env.Intent
 	p.out.EventsOmitted = p.out.EventsOmitted || env.EventsOmitted
 }
 
@@ -86,17 +86,9 @@ func deletes(cmd *kvpb.Command) bool {
 }
 
 func loadBulk(r engine.Reader, d *metapb.RangeDescriptor) (*eval.BulkDeletes, error) {
-	key := keys.RangeBulkDeletes(base.RangeID(d.RangeId))
-	raw, err := r.Get(key)
-	if errors.Is(err, engine.ErrNotFound) {
-		return nil, nil
-	}
-	if err != nil {
+	m, err := loadMessage[kvpb.BulkDeletes](r, keys.RangeBulkDeletes(base.RangeID(d.RangeId)))
+	if m == nil {
 		return nil, err
-	}
-	m := &kvpb.BulkDeletes{}
-	if err := proto.Unmarshal(raw, m); err != nil {
-		return nil, corruptState(key, err)
 	}
 	return eval.NewBulkDeletes(base.KeyspaceID(d.KeyspaceId), m.Deletes), nil
 }

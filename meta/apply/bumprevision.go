@@ -15,12 +15,14 @@ import (
 func (p *pass) bumpRevision(c *kvpb.BumpRevision, nowMicros int64) (cmdResult, error) {
 	ks := base.KeyspaceID(p.desc.KeyspaceId)
 	switch {
-	case ks.Single():
+	case ks.Single() && !desc.Splits(p.desc):
 		return refused(fmt.Errorf("%s counts its revisions one by one", ks))
 	case !desc.Contains(p.desc, ks, c.GetKey()):
 		return refused(p.moved())
 	case c.GetRevision() > nowMicros && c.GetRevision() > int64(p.counters.Revision):
 		return refused(rpctypes.ErrGRPCFutureRev)
+	case p.intent != nil && c.GetRevision() >= p.intent.Ceiling:
+		return refused(p.locked())
 	}
 	p.counters.Revision = max(p.counters.Revision, base.Revision(c.GetRevision()))
 	return cmdResult{response: &kvpb.BumpRevisionResponse{Revision: int64(p.counters.Revision)}}, nil

@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // evaluate executes a command on the range's keys. It checks the span at this point and not at the proposal, because an earlier log entry may
@@ -28,6 +29,8 @@ func (p *pass) evaluate(cmd *kvpb.Command, mine bool) (cmdResult, error) {
 		return cmdResult{response: response, deferred: env.Deferred}, nil
 	case errors.Is(err, eval.ErrOutOfSpan):
 		return refused(p.moved())
+	case errors.Is(err, eval.ErrLocked):
+		return refused(p.locked())
 	case eval.Refused(err):
 		return refused(err)
 	}
@@ -57,7 +60,8 @@ func (p *pass) recordIndexWrite(cmd *kvpb.Command) {
 func (p *pass) env(cmd *kvpb.Command, mine bool) eval.Env {
 	env := eval.Env{
 		Range: p.id, Keyspace: base.KeyspaceID(p.desc.KeyspaceId), Start: p.desc.Start, End: p.desc.End,
-		Counters: p.counters, NowMicros: cmd.NowMicros, WantResponse: mine, WantPrev: p.wantPrev, Bulk: p.bulk,
+		Counters: p.counters, NowMicros: cmd.NowMicros, WantResponse: mine, WantPrev: p.wantPrev, Bulk: p.bulk, Intent: p.intent,
+		Converted: desc.Converted(p.desc),
 	}
 	if env.Keyspace >= base.KeyspaceDefault { // Cairn's own keyspaces are small, and their readers expect every tombstone
 		env.DeleteBytes = int(cmd.DeleteBytes)

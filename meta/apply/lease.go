@@ -87,6 +87,9 @@ func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, e
 	if rec == nil {
 		return cmdResult{refusal: refusal}, err
 	}
+	if refusal, err := p.leaseLocked(c.Id, cmd); refusal != nil || err != nil {
+		return cmdResult{refusal: refusal}, err
+	}
 	detached := rec.Ending && c.GrantedRevision == rec.GrantedRevision && sameSpans(rec.Spans, c.Detached)
 	if c.Begin || len(rec.Spans) > 0 && !detached {
 		if !rec.Ending {
@@ -95,7 +98,9 @@ func (p *pass) leaseRevoke(c *kvpb.LeaseRevoke, cmd *kvpb.Command) (cmdResult, e
 				return cmdResult{}, err
 			}
 		}
-		return cmdResult{response: &kvpb.LeaseRevokeResponse{Revision: int64(p.counters.Revision), Lease: rec}}, nil
+		env := p.env(cmd, false)
+		held, next, err := eval.ReadLeaseKeys(p.batch, &env, c.Id, nil, 1)
+		return cmdResult{response: &kvpb.LeaseRevokeResponse{Revision: int64(p.counters.Revision), Lease: rec, AnchorEmpty: held == nil && next == nil}}, err
 	}
 	if p.bulk.OfLease(c.Id) { // detached before the anchor range merged into this range
 		return refused(p.deleting("lease"))
@@ -145,6 +150,9 @@ func (p *pass) leaseAttach(c *kvpb.LeaseAttach) (cmdResult, error) {
 	if p.bulk.OfLease(c.Id) {
 		return refused(p.deleting("lease"))
 	}
+	if (&eval.Env{Intent: p.intent}).Detaches(c.Id) {
+		return refused(p.locked())
+	}
 	attached, err := p.attach(c)
 	return cmdResult{response: &kvpb.LeaseAttachResponse{Attached: attached}}, err
 }
@@ -188,24 +196,22 @@ func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, e
 	}
 	ks := base.KeyspaceID(p.desc.KeyspaceId)
 	switch {
-	case !desc.Contains(p.desc, ks, c.GetKey()):
+	case !desc.Contains(p.desc, ks, c.GetKey()), c.Within != nil && !p.covers(c.Within.Start, c.Within.End):
 		return refused(p.moved())
-	case ks.Single():
+	case ks.Single() && !desc.Splits(p.desc):
 		return refused(fmt.Errorf("%s is a single range: leases are not detached from it", ks))
 	}
 	resp := &kvpb.LeaseDetachResponse{Span: &kvpb.LeaseSpan{Start: p.desc.Start, End: p.desc.End}}
-	rec, err := eval.ReadLease(p.batch, p.id, c.Id)
+	_, late, err := p.lateDetach(c)
 	if err != nil {
 		return cmdResult{}, err
 	}
-	attachment, err := eval.ReadLeaseAttachment(p.batch, p.id, c.Id)
-	if err != nil {
-		return cmdResult{}, err
-	}
-	late := rec != nil && (rec.GrantedRevision != c.GrantedRevision || !rec.Ending) || attachment != nil && attachment.GrantedRevision != c.GrantedRevision
 	if !late {
 		if p.bulk.OfLease(c.Id) { // a merge may have brought other keys of the lease since
 			return refused(p.deleting("lease"))
+		}
+		if refusal, err := p.leaseLocked(c.Id, cmd); refusal != nil || err != nil {
+			return cmdResult{refusal: refusal}, err
 		}
 		if resp.Deleted, err = p.detach(c.Id, cmd); err != nil {
 			return cmdResult{}, err
@@ -213,6 +219,26 @@ func (p *pass) leaseDetach(c *kvpb.LeaseDetach, cmd *kvpb.Command) (cmdResult, e
 	}
 	resp.Revision = int64(p.counters.Revision)
 	return cmdResult{response: resp}, nil
+}
+
+// lateDetach reports whether the range knows a new lease with the id of the one to detach. rec is the lease with that id, if it is anchored here.
+func (p *pass) lateDetach(c *kvpb.LeaseDetach) (rec *kvpb.LeaseRecord, late bool, err error) {
+	if rec, err = eval.ReadLease(p.batch, p.id, c.Id); err != nil {
+		return nil, false, err
+	}
+	attachment, err := eval.ReadLeaseAttachment(p.batch, p.id, c.Id)
+	late = rec != nil && (rec.GrantedRevision != c.GrantedRevision || !rec.Ending) || attachment != nil && attachment.GrantedRevision != c.GrantedRevision
+	return rec, late, err
+}
+
+// leaseLocked returns a refusal if the end of a lease must wait for the range's intent.
+func (p *pass) leaseLocked(id int64, cmd *kvpb.Command) (refusal, err error) {
+	env := p.env(cmd, false)
+	locked, err := eval.LeaseLocked(p.batch, &env, id)
+	if locked {
+		refusal = p.locked()
+	}
+	return refusal, err
 }
 
 func (p *pass) detach(id int64, cmd *kvpb.Command) (deleted int64, err error) {
@@ -224,11 +250,16 @@ func (p *pass) detach(id int64, cmd *kvpb.Command) (deleted int64, err error) {
 	}
 	p.update(&env)
 	p.counters.Revision = next // equal to the revision of the deletions, if any
+	return int64(n), p.markDetached(id)
+}
+
+// markDetached removes the attachment of a lease whose keys were deleted at the range's revision.
+func (p *pass) markDetached(id int64) error {
 	if err := p.batch.Delete(keys.RangeLeaseAttachment(p.id, id)); err != nil {
-		return 0, err
+		return err
 	}
 	p.data.LeaseChanged(id)
-	return int64(n), p.batch.Set(keys.RangeLeaseDetached(p.id, leaseGroup(id)), numberBytes(uint64(next)))
+	return p.batch.Set(keys.RangeLeaseDetached(p.id, leaseGroup(id)), numberBytes(uint64(p.counters.Revision)))
 }
 
 // leaseGroup distributes ids, sequential or random, over the groups whose latest LeaseDetach is stored.

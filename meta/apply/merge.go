@@ -23,6 +23,9 @@ func (p *pass) freeze(c *kvpb.Freeze) (cmdResult, error) {
 	if p.bulk != nil {
 		return refused(p.deleting("range"))
 	}
+	if p.intent != nil {
+		return refused(p.locked())
+	}
 	next, err := desc.Freeze(c.GetLeft(), p.desc)
 	if err != nil {
 		return refused(fmt.Errorf("freeze %s: %w", p.id, err))
@@ -52,6 +55,9 @@ func (p *pass) merge(c *kvpb.Merge) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
 		return refused(p.stale())
 	}
+	if p.intent != nil { // the right range may have passed its ceiling
+		return refused(p.locked())
+	}
 	right := c.GetRight().GetDescriptor_()
 	next, err := desc.Merge(p.desc, right)
 	if err != nil {
@@ -61,6 +67,9 @@ func (p *pass) merge(c *kvpb.Merge) (cmdResult, error) {
 		return cmdResult{}, err
 	}
 	if err := p.mergeLeases(base.RangeID(right.RangeId)); err != nil {
+		return cmdResult{}, err
+	}
+	if err := p.mergeRecords(base.RangeID(right.RangeId)); err != nil {
 		return cmdResult{}, err
 	}
 	own := keys.RangeLocalSpan(base.RangeID(right.RangeId))

@@ -19,11 +19,14 @@ func (p *pass) split(c *kvpb.Split) (cmdResult, error) {
 	if c.GetExpectedGeneration() != p.desc.Generation {
 		return refused(p.stale())
 	}
-	if ks := base.KeyspaceID(p.desc.KeyspaceId); !ks.Splits() {
+	if ks := base.KeyspaceID(p.desc.KeyspaceId); !desc.Splits(p.desc) {
 		return refused(fmt.Errorf("%s is always a single range and cannot be split", ks))
 	}
 	if p.bulk != nil {
 		return refused(p.deleting("range"))
+	}
+	if p.intent != nil {
+		return refused(p.locked())
 	}
 	left, right, err := desc.Split(p.desc, c.GetKey(), base.RangeID(c.GetRightRangeId()))
 	if err != nil {
@@ -35,6 +38,7 @@ func (p *pass) split(c *kvpb.Split) (cmdResult, error) {
 	}
 	r := Replica{id: base.RangeID(right.RangeId), desc: right, counters: p.counters, grants: p.grants}
 	r.applied = position{InitialIndex, InitialTerm}
+	p.records, r.records = recordsIn(left, p.records), recordsIn(right, p.records)
 	if err := r.writeChanged(p.batch, &Replica{}); err != nil {
 		return cmdResult{}, err
 	}

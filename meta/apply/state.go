@@ -5,6 +5,9 @@ import (
 	"errors"
 	"fmt"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
@@ -83,6 +86,12 @@ func Load(r engine.Reader, id base.RangeID) (*Replica, error) {
 	if rep.bulk, err = loadBulk(r, d); err != nil {
 		return nil, err
 	}
+	if rep.intent, err = loadMessage[kvpb.TxnIntent](r, keys.RangeTxnIntent(id)); err != nil {
+		return nil, err
+	}
+	if rep.records, err = loadMessage[kvpb.TxnRecords](r, keys.RangeTxnRecords(id)); err != nil {
+		return nil, err
+	}
 	return rep, nil
 }
 
@@ -107,6 +116,16 @@ func (r *Replica) writeChanged(w engine.Writer, before *Replica) error {
 			return err
 		}
 	}
+	if r.intent != before.intent {
+		if err := storeMessage(w, keys.RangeTxnIntent(r.id), r.intent); err != nil {
+			return err
+		}
+	}
+	if r.records != before.records {
+		if err := storeMessage(w, keys.RangeTxnRecords(r.id), r.records); err != nil {
+			return err
+		}
+	}
 	if r.grants != before.grants {
 		if err := w.Set(keys.RangeLeaseGrants(r.id), numberBytes(uint64(r.grants))); err != nil {
 			return err
@@ -116,6 +135,33 @@ func (r *Replica) writeChanged(w engine.Writer, before *Replica) error {
 		return w.Set(keys.RangeApplied(r.id), encodePosition(r.applied))
 	}
 	return nil
+}
+
+// loadMessage reads an optional part of the state. It returns nil if the key is missing.
+func loadMessage[T any, M interface {
+	*T
+	proto.Message
+}](r engine.Reader, key []byte) (M, error) {
+	raw, err := r.Get(key)
+	if errors.Is(err, engine.ErrNotFound) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	m := M(new(T))
+	if err := proto.Unmarshal(raw, m); err != nil {
+		return nil, corruptState(key, err)
+	}
+	return m, nil
+}
+
+// storeMessage writes an optional part of the state, or deletes it if m is a nil pointer.
+func storeMessage(w engine.Writer, key []byte, m proto.Message) error {
+	if !m.ProtoReflect().IsValid() {
+		return w.Delete(key)
+	}
+	return setMessage(w, key, m)
 }
 
 func encodePosition(p position) []byte {

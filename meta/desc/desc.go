@@ -194,6 +194,9 @@ func Format(d *metapb.RangeDescriptor) string {
 			b.WriteString(" (closed)")
 		}
 	}
+	if Converted(d) {
+		b.WriteString(" conversion " + strings.ToLower(strings.TrimPrefix(d.Conversion.String(), "CONVERSION_")))
+	}
 	if d.Absorbing != 0 {
 		fmt.Fprintf(&b, " subsuming %s", base.RangeID(d.Absorbing))
 	}

@@ -41,6 +41,9 @@
 //   - A range that splits before the grant returns its smaller span, and the reader blocks the rest. After the grant, splits wait.
 //   - The barriers of a failed reader expire after raftgroup.BarrierDuration.
 //
+// A range that has prepared a transaction over several ranges grants no barrier: the transaction may be visible in other ranges already. The reader then
+// releases its barriers, so that it holds up no transaction while it waits, and chooses R by a transaction of its own (RFC 18).
+//
 // If clocks differ, R may be ahead of a leader's clock. The revisions of its range then grow one by one from R.
 //
 // A read at a given revision needs no barrier, because data at a revision never changes. A range that has not reached the revision is raised to it

@@ -31,6 +31,7 @@ const (
 	BumpRevision                 // raise the range that contains Key to Revision, by an ordinary write
 	ReadPart                     // send Request to the range that contains Key; the error is *base.SeveralRanges if one range does not cover it
 	Pause                        // wait for the duration For
+	Lock                         // choose the revision for the span of Request by a transaction (txn.FixRevision); answered with Revision
 )
 
 // Request is a request that the caller must send. Each is answered once, except Release.
@@ -49,12 +50,14 @@ type Grant struct {
 	Node       base.NodeID
 	Descriptor *metapb.RangeDescriptor
 	Revision   int64
+	Locked     bool // the range has prepared a transaction, and is not blocked
 }
 
 // Response is the response to a Request.
 type Response struct {
 	Grant    *Grant
 	Response *pb.RangeResponse
+	Revision int64
 	Err      error
 }
 
@@ -185,6 +188,9 @@ func (r *Read) OnResponse(a Request, x Response) {
 			r.addGrant(x.Grant)
 		}
 		r.fail(x.Err)
+	case Lock:
+		r.revision = x.Revision
+		r.fail(x.Err)
 	case BumpBlocked:
 		r.fail(x.Err)
 	case BumpRevision:
@@ -245,6 +251,10 @@ func IsToEnd(end []byte) bool { return len(end) == 1 && end[0] == 0 }
 func (r *Read) checkGrants(find Find) []Request {
 	if r.failed != nil {
 		return nil
+	}
+	if slices.ContainsFunc(r.grants, func(g *Grant) bool { return g.Locked }) {
+		r.phase = raising
+		return append(r.release(), Request{Kind: Lock, Request: r.req})
 	}
 	slices.SortFunc(r.grants, func(a, b *Grant) int {
 		return cmp.Or(bytes.Compare(a.Descriptor.Start, b.Descriptor.Start), cmp.Compare(a.Descriptor.RangeId, b.Descriptor.RangeId))

@@ -67,6 +67,7 @@ func Parse(mode, retention string) (Policy, error) {
 type Range struct {
 	ID                  base.RangeID
 	Timed               bool // revisions are microseconds since the cluster was created
+	Converted           bool // only the newer revisions are, so the older ones do not tell their age
 	Revision, Compacted base.Revision
 }
 
@@ -128,7 +129,7 @@ func (k *Keeper) Step(now base.Instant, micros int64, led []Range) (due []Decisi
 		switch {
 		case r.Timed && k.policy.Mode == Periodic:
 			rev = k.byTime(now, micros, r)
-		case r.Timed: // a number of revisions has no useful meaning here
+		case r.Timed, r.Converted && k.policy.Mode == Revision: // a number of revisions has no useful meaning here
 		case k.policy.Mode == Periodic:
 			rev = k.bySamples(now, r)
 		default:

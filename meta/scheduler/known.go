@@ -126,7 +126,7 @@ func (s *Scheduler) put(id base.RangeID) {
 	out := allocator.Range{
 		ID: id, Keyspace: base.KeyspaceID(r.desc.KeyspaceId), Generation: base.Generation(r.desc.Generation),
 		Leader: r.leader, Bytes: r.bytes, Load: r.load, Behind: r.behind, Busy: s.busy(id, r), CopyTime: r.copyTime,
-		Refused: s.refusals[id].reasons,
+		Refused: s.refusals[id].reasons, Converted: r.desc.Conversion == metapb.Conversion_CONVERSION_FINISHED,
 	}
 	for _, rep := range r.desc.Replicas {
 		out.Replicas = append(out.Replicas, allocator.Replica{Node: base.NodeID(rep.NodeId), Role: role(rep.Role)})

@@ -32,9 +32,9 @@ func (h *Hub) Progress(id StreamID) {
 	}
 }
 
-// drive closes the quiet ranges of a watch up to a revision. The only range of an unsharded keyspace is never behind another.
+// drive closes the quiet ranges of a watch up to a revision.
 func (h *Hub) drive(w *watch, to base.Revision) {
-	if c := w.cursor; c != nil && w.flags&created != 0 && c.goal < to && !c.ks.Single() {
+	if c := w.cursor; c != nil && w.flags&created != 0 && c.goal < to {
 		c.goal = to
 		h.wait(c)
 	}

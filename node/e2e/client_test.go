@@ -190,13 +190,12 @@ func transact(t *testing.T, ctx context.Context, kv client.KV) {
 	if err != nil || again.Succeeded {
 		t.Fatalf("%+v, %v", again, err)
 	}
-	_, err = kv.Txn(ctx, client.Txn{Then: client.Do(client.PutOp("k1/x", nil), client.PutOp("k5/x", nil))})
-	var several *client.SeveralRanges
-	if !errors.As(err, &several) || len(several.Descriptors) < 2 || string(several.Descriptors[0].End) != "k2" || string(several.Descriptors[1].Start) != "k2" {
-		t.Fatalf("a transaction over several ranges: %v", err)
-	}
-	if _, found, err := kv.Get(ctx, "k1/x"); found || err != nil {
-		t.Errorf("a refused transaction wrote: %v, %v", found, err)
+	both, err := kv.Txn(ctx, client.Txn{Then: client.Do(client.PutOp("k1/x", nil), client.PutOp("k5/x", nil))})
+	mustDo(t, err)
+	for _, key := range []string{"k1/x", "k5/x"} {
+		if got, found, err := kv.Get(ctx, key); !found || err != nil || got.ModRevision != both.Revision {
+			t.Errorf("%s after a transaction at revision %d: %v, %v", key, both.Revision, got, err)
+		}
 	}
 }
 

@@ -247,7 +247,7 @@ func (c *cluster) waitReplicated(voters int) {
 		if err != nil {
 			return err
 		}
-		if len(s.Ranges) != 4 {
+		if len(s.Ranges) < 4 {
 			return fmt.Errorf("%d ranges, want root, meta, sys and default", len(s.Ranges))
 		}
 		for _, r := range s.Ranges {

@@ -123,17 +123,9 @@ func TestShardedKeyspace(t *testing.T) {
 	if err != nil || !txn.Succeeded {
 		t.Errorf("a transaction in one range: %v, %v", txn, err)
 	}
-	_, err = cl.Txn(ctx).Then(clientv3.OpPut("a", "x"), clientv3.OpPut("z", "y")).Commit()
-	if grpcstatus.Code(unwrap(err)) != codes.FailedPrecondition && (err == nil || !strings.Contains(err.Error(), "more than one range")) {
-		t.Errorf("a transaction over ranges: %v", err)
-	}
-	for _, name := range []string{`r100 ["", "g")`} {
-		if err == nil || !strings.Contains(err.Error(), name) {
-			t.Errorf("%v does not name the ranges: %s", err, name)
-		}
-	}
-	if got, err := cl.Get(ctx, "a"); err != nil || string(got.Kvs[0].Value) != "value of a" {
-		t.Errorf("of the refused transaction something happened: %v, %v", got, err)
+	txn, err = cl.Txn(ctx).If(clientv3.Compare(clientv3.Value("m"), "=", "new")).Then(clientv3.OpPut("a", "x"), clientv3.OpGet("", clientv3.WithPrefix())).Commit()
+	if err != nil || !txn.Succeeded || txn.Responses[1].GetResponseRange().Count != 6 || txn.Responses[1].GetResponseRange().Kvs[0].ModRevision != txn.Header.Revision {
+		t.Errorf("a transaction over ranges: %v, %v", txn, err)
 	}
 	c.badKeyspaces(cl)
 }

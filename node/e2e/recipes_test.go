@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"testing"
@@ -21,7 +22,10 @@ import (
 // What etcd's Go client has on top of its API, unmodified, against three nodes: sessions, mutexes, elections and STM of its package
 // concurrency, and its clients for namespaces, leases on keys, mirrors and order.
 func TestEtcdRecipes(t *testing.T) {
-	c := startCluster(t, 3)
+	runRecipes(t, startCluster(t, 3))
+}
+
+func runRecipes(t *testing.T, c *cluster) {
 	for name, f := range map[string]func(*testing.T, context.Context, *cluster){
 		"mutex": recipeMutex, "try lock and orphan": recipeTryLock, "election": recipeElection, "STM": recipeSTM,
 		"namespace": recipeNamespace, "leasing": recipeLeasing, "mirror": recipeMirror, "ordering": recipeOrdering,
@@ -283,16 +287,15 @@ func recipeMirror(t *testing.T, ctx context.Context, c *cluster) {
 	for i := 60; i < 160; i++ {
 		write(i)
 	}
-	for n := 0; n < 100; {
-		w := <-updates
-		mustDo(t, w.Err())
+	for n := 0; n < 100 || !maps.Equal(got, want); { // with several ranges, the base may be older than the first writes
+		w, ok := <-updates
+		if !ok || w.Err() != nil {
+			t.Fatalf("%v: got %v, want %v", w.Err(), got, want)
+		}
 		for _, e := range w.Events {
 			got[string(e.Kv.Key)] = string(e.Kv.Value)
 			n++
 		}
-	}
-	if fmt.Sprint(got) != fmt.Sprint(want) {
-		t.Errorf("%v, want %v", got, want)
 	}
 }
 

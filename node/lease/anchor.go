@@ -231,7 +231,7 @@ func (l *Lessor) revoke(h *leadership, r lessor.Revoke) {
 		default:
 			l.expired.Add(1)
 			if resp := m.(*kvpb.LeaseRevokeResponse); !resp.Ended {
-				l.end(h, r, resp.Lease)
+				l.end(h, r, resp)
 			}
 		}
 		l.signal() // other leases may wait for their turn
@@ -239,9 +239,9 @@ func (l *Lessor) revoke(h *leadership, r lessor.Revoke) {
 }
 
 // end finishes the revocation of a lease that may hold keys in several ranges.
-func (l *Lessor) end(h *leadership, r lessor.Revoke, rec *kvpb.LeaseRecord) {
+func (l *Lessor) end(h *leadership, r lessor.Revoke, ending *kvpb.LeaseRevokeResponse) {
 	if l.cfg.End != nil {
-		l.cfg.End(h.ks, rec, func(err error) {
+		l.cfg.End(h.ks, ending, func(err error) {
 			if err != nil {
 				l.failed(h, r, err)
 			}
@@ -258,7 +258,7 @@ func (l *Lessor) end(h *leadership, r lessor.Revoke, rec *kvpb.LeaseRecord) {
 		case <-ctx.Done():
 			return
 		}
-		if _, err := l.cfg.Cluster.EndLease(ctx, h.ks, rec); err != nil && l.ctx.Err() == nil {
+		if _, err := l.cfg.Cluster.EndLease(ctx, h.ks, ending); err != nil && l.ctx.Err() == nil {
 			l.failed(h, r, err)
 		}
 		l.signal()

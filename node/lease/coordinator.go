@@ -3,6 +3,7 @@ package lease
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"slices"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -17,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/txn"
 )
 
 // A Coordinator manages a client lease that is anchored in one range and holds keys in others (RFC 6). A gateway attaches the lease to
@@ -35,6 +37,10 @@ type Executor interface {
 	Revision(key []byte) (int64, error)
 	// Descriptor returns the range's own descriptor.
 	Descriptor(key []byte) (*metapb.RangeDescriptor, error)
+	// AllowsTxns reports whether the cluster version allows transactions over several ranges.
+	AllowsTxns() bool
+	// DetachAll runs txn.Detach.
+	DetachAll(*kvpb.LeaseRecord) (revision int64, err error)
 }
 
 // Coordinator coordinates the leases of a keyspace.
@@ -58,7 +64,7 @@ func (c Coordinator) Revoke(id int64) (revision int64, err error) {
 	if err != nil || resp.Ended {
 		return resp.GetRevision(), err
 	}
-	return c.End(resp.Lease)
+	return c.End(resp)
 }
 
 func (c Coordinator) revoke(req *kvpb.LeaseRevoke) (*kvpb.LeaseRevokeResponse, error) {
@@ -71,16 +77,15 @@ func (c Coordinator) revoke(req *kvpb.LeaseRevoke) (*kvpb.LeaseRevokeResponse, e
 
 // End finishes a lease that is ending. It can no longer be attached to a range. But its anchor range may split meanwhile, and the half without the
 // lease becomes one of its spans. If the lease no longer exists, another request has ended it.
-func (c Coordinator) End(l *kvpb.LeaseRecord) (revision int64, err error) {
-	for granted := l.GrantedRevision; ; {
-		for _, span := range l.Spans {
-			r, err := c.detach(l, span)
-			if err != nil {
-				return 0, err
-			}
-			revision = max(revision, r)
+func (c Coordinator) End(ending *kvpb.LeaseRevokeResponse) (revision int64, err error) {
+	for {
+		l := ending.Lease
+		r, err := c.detachAll(l, ending.AnchorEmpty)
+		if err != nil {
+			return 0, err
 		}
-		resp, err := c.revoke(&kvpb.LeaseRevoke{Id: l.Id, GrantedRevision: granted, Detached: l.Spans})
+		revision = max(revision, r)
+		resp, err := c.revoke(&kvpb.LeaseRevoke{Id: l.Id, GrantedRevision: l.GrantedRevision, Detached: l.Spans})
 		switch {
 		case NotFound(err):
 			return revision, nil
@@ -90,21 +95,52 @@ func (c Coordinator) End(l *kvpb.LeaseRecord) (revision int64, err error) {
 		if revision = max(revision, resp.Revision); resp.Ended {
 			return revision, nil
 		}
-		l = resp.Lease
+		ending = resp
 	}
+}
+
+// detachAll deletes the keys of a lease at one revision: by one command if they lie in one range, as they usually do, and otherwise by a transaction.
+// If that is not possible, it deletes them range by range.
+func (c Coordinator) detachAll(l *kvpb.LeaseRecord, anchorEmpty bool) (revision int64, err error) {
+	if c.AllowsTxns() && len(l.Spans) == 1 && anchorEmpty {
+		resp, err := c.detachRange(l, l.Spans[0].Start, l.Spans[0])
+		if _, several := errors.AsType[*base.SeveralRanges](err); !several {
+			return resp.GetRevision(), err
+		}
+	}
+	if c.AllowsTxns() {
+		if revision, err = c.DetachAll(l); !errors.Is(err, txn.ErrTooManyRanges) {
+			return revision, err
+		}
+	}
+	for _, span := range l.Spans {
+		r, err := c.detach(l, span)
+		if err != nil {
+			return 0, err
+		}
+		revision = max(revision, r)
+	}
+	return revision, nil
+}
+
+func (c Coordinator) detachRange(l *kvpb.LeaseRecord, key []byte, within *kvpb.LeaseSpan) (*kvpb.LeaseDetachResponse, error) {
+	msg, err := c.Propose(key, &kvpb.Command{Body: &kvpb.Command_LeaseDetach{LeaseDetach: &kvpb.LeaseDetach{
+		Key: key, Id: l.Id, GrantedRevision: l.GrantedRevision, Within: within,
+	}}})
+	if err != nil {
+		return nil, err
+	}
+	return msg.(*kvpb.LeaseDetachResponse), nil
 }
 
 // detach detaches a lease from every range of a span. Each response reports where the range ended, because it may have been split since it was
 // looked up.
 func (c Coordinator) detach(l *kvpb.LeaseRecord, span *kvpb.LeaseSpan) (revision int64, err error) {
 	for key := span.Start; ; {
-		msg, err := c.Propose(key, &kvpb.Command{Body: &kvpb.Command_LeaseDetach{LeaseDetach: &kvpb.LeaseDetach{
-			Key: key, Id: l.Id, GrantedRevision: l.GrantedRevision,
-		}}})
+		resp, err := c.detachRange(l, key, nil)
 		if err != nil {
 			return 0, err
 		}
-		resp := msg.(*kvpb.LeaseDetachResponse)
 		revision, key = max(revision, resp.Revision), resp.Span.GetEnd()
 		if len(key) == 0 || len(span.End) > 0 && bytes.Compare(key, span.End) >= 0 {
 			return revision, nil
@@ -123,37 +159,49 @@ func (c Coordinator) Write(key []byte, cmd *kvpb.Command) (proto.Message, error)
 
 // WriteAttached attaches the leases of a write that its range refused, and proposes the write again. That is safe, because a refused write has had no effect.
 func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Message, err error) {
-	leases := leasesOf(cmd)
+	puts := leasedPuts(cmd)
 	for range leaseAttachTries {
-		there := 0
-		for _, id := range leases {
-			switch err := c.attach(key, id); {
-			case err == nil:
-				there++
-			case !NotFound(err): // if one does not exist, a transaction may still take the branch that does not use it
-				return nil, err
-			}
+		there, err := c.attachAll(puts)
+		if err != nil {
+			return nil, err
 		}
-		if there == 0 {
+		if !there {
 			return nil, rpctypes.ErrGRPCLeaseNotFound
 		}
 		if msg, err = c.Propose(key, cmd); !NotFound(err) {
 			return msg, err
 		}
 	}
-	return nil, err
+	return nil, rpctypes.ErrGRPCLeaseNotFound
 }
 
-// attach attaches a lease to the range of a key. If its anchor range reports that it does not exist, that is the client's answer.
-func (c Coordinator) attach(key []byte, id int64) error {
-	observed, err := c.Revision(key)
-	if err != nil {
-		return err
+// attachAll attaches the lease of each put to the range of its key, and reports whether any of the leases may exist. If one does not, a transaction may
+// still take the branch that does not use it.
+func (c Coordinator) attachAll(puts []*pb.PutRequest) (there bool, err error) {
+	tried := make(map[int64][]*kvpb.LeaseSpan)
+	for _, put := range puts {
+		if eval.LeaseSpanHas(tried[put.Lease], put.Key) {
+			continue
+		}
+		observed, err := c.Revision(put.Key)
+		if err != nil {
+			return false, err
+		}
+		r, err := c.Descriptor(put.Key)
+		if err != nil {
+			return false, err
+		}
+		tried[put.Lease] = append(tried[put.Lease], &kvpb.LeaseSpan{Start: r.Start, End: r.End})
+		if err = c.attach(put.Key, put.Lease, r, observed); err != nil && !NotFound(err) {
+			return false, err
+		}
+		there = there || err == nil
 	}
-	r, err := c.Descriptor(key)
-	if err != nil {
-		return err
-	}
+	return there, nil
+}
+
+// attach attaches a lease to r, the range of key. observed is a revision of that range from before the call.
+func (c Coordinator) attach(key []byte, id int64, r *metapb.RangeDescriptor, observed int64) error {
 	if desc.Contains(r, c.Keyspace, eval.LeaseAnchor(id)) {
 		return nil // its anchor range, which knows whether it exists
 	}
@@ -233,38 +281,27 @@ func NotFound(err error) bool {
 	return err != nil && status.Convert(err).Message() == status.Convert(rpctypes.ErrGRPCLeaseNotFound).Message()
 }
 
-// leasesOf returns the leases that a write attaches keys to.
-func leasesOf(cmd *kvpb.Command) (ids []int64) {
+// leasedPuts returns the puts of a write that attach keys to leases.
+func leasedPuts(cmd *kvpb.Command) (puts []*pb.PutRequest) {
 	switch body := cmd.Body.(type) {
 	case *kvpb.Command_Put:
 		req := &pb.PutRequest{}
 		if proto.Unmarshal(body.Put, req) == nil {
-			ids = addLease(ids, req)
+			puts = append(puts, req)
 		}
 	case *kvpb.Command_Txn:
 		req := &pb.TxnRequest{}
 		if proto.Unmarshal(body.Txn, req) == nil {
-			ids = leasesOfTxn(ids, req)
+			puts = appendPuts(puts, req)
 		}
 	}
-	return ids
+	return slices.DeleteFunc(puts, func(put *pb.PutRequest) bool { return put.GetLease() == 0 })
 }
 
-func leasesOfTxn(ids []int64, txn *pb.TxnRequest) []int64 {
-	for _, ops := range [][]*pb.RequestOp{txn.Success, txn.Failure} {
-		for _, op := range ops {
-			if nested := op.GetRequestTxn(); nested != nil {
-				ids = leasesOfTxn(ids, nested)
-			}
-			ids = addLease(ids, op.GetRequestPut())
-		}
+// appendPuts appends the put of each operation, which is nil for other kinds.
+func appendPuts(puts []*pb.PutRequest, t *pb.TxnRequest) []*pb.PutRequest {
+	for _, op := range slices.Concat(t.GetSuccess(), t.GetFailure()) {
+		puts = appendPuts(append(puts, op.GetRequestPut()), op.GetRequestTxn())
 	}
-	return ids
-}
-
-func addLease(ids []int64, put *pb.PutRequest) []int64 {
-	if id := put.GetLease(); id != 0 && !slices.Contains(ids, id) {
-		ids = append(ids, id)
-	}
-	return ids
+	return puts
 }

@@ -88,9 +88,19 @@ func (s steps) Descriptor(key []byte) (*metapb.RangeDescriptor, error) {
 	return s.l.router.Descriptor(s.ctx, s.ks, key)
 }
 
+// AllowsTxns implements Executor.
+func (s steps) AllowsTxns() bool { return s.l.router.AllowsTxns() }
+
+// DetachAll implements Executor.
+func (s steps) DetachAll(l *kvpb.LeaseRecord) (int64, error) {
+	return s.l.router.Detach(s.ctx, s.ks, l)
+}
+
 // WriteAttached repeats a write that its range refused because it does not know a lease of the write. It attaches the leases to the range first.
 func (l *Leases) WriteAttached(ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (proto.Message, error) {
-	if !ks.Splits() {
+	if splits, err := l.router.Splits(ctx, ks); err != nil {
+		return nil, err
+	} else if !splits {
 		return nil, rpctypes.ErrGRPCLeaseNotFound // all leases of the keyspace are in the range
 	}
 	return l.coordinator(ctx, ks).WriteAttached(key, cmd)
@@ -107,8 +117,8 @@ func (l *Leases) Revoke(ctx context.Context, ks base.KeyspaceID, id int64) (revi
 }
 
 // EndLease implements Cluster.
-func (l *Leases) EndLease(ctx context.Context, ks base.KeyspaceID, rec *kvpb.LeaseRecord) (revision int64, err error) {
-	return l.coordinator(ctx, ks).End(rec)
+func (l *Leases) EndLease(ctx context.Context, ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse) (revision int64, err error) {
+	return l.coordinator(ctx, ks).End(ending)
 }
 
 // SinceCreation implements Cluster.

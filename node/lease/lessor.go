@@ -28,7 +28,7 @@ import (
 // Cluster reaches the other ranges of a lease. Leases implements it.
 type Cluster interface {
 	// EndLease detaches a lease that is ending from the ranges where it may hold keys, and ends it.
-	EndLease(ctx context.Context, ks base.KeyspaceID, l *kvpb.LeaseRecord) (revision int64, err error)
+	EndLease(ctx context.Context, ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse) (revision int64, err error)
 	// SinceCreation returns the microseconds since the cluster was created.
 	SinceCreation() int64
 }
@@ -40,7 +40,7 @@ type Config struct {
 	Logger  *slog.Logger
 	// End, if set, replaces Cluster.EndLease. It returns at once and calls done later. It is for callers that step the Lessor themselves and
 	// have no goroutine that could wait.
-	End func(ks base.KeyspaceID, l *kvpb.LeaseRecord, done func(error))
+	End func(ks base.KeyspaceID, ending *kvpb.LeaseRevokeResponse, done func(error))
 	// HibernateAfter is the time after which the store hibernates idle ranges; 0: store.HibernateAfter.
 	HibernateAfter time.Duration
 }

@@ -32,7 +32,7 @@ type world struct {
 }
 
 // EndLease implements Cluster.
-func (w *world) EndLease(context.Context, base.KeyspaceID, *kvpb.LeaseRecord) (int64, error) {
+func (w *world) EndLease(context.Context, base.KeyspaceID, *kvpb.LeaseRevokeResponse) (int64, error) {
 	return 0, errors.New("no lease in this test has spans")
 }
 

@@ -24,7 +24,9 @@ import (
 
 // Fix returns the newest revision of a keyspace. All writes up to it are complete, and no later write gets a revision up to it.
 func (r *Replicas) Fix(ctx context.Context, ks base.KeyspaceID) (int64, error) {
-	if ks.Splits() {
+	if splits, err := r.Splits(ctx, ks); err != nil {
+		return 0, err
+	} else if splits {
 		return r.FixRevision(ctx, ks, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 	}
 	resp, err := r.export(ctx, ks, nil, nil, &archivepb.ExportRequest{})
@@ -38,7 +40,7 @@ func (r *Replicas) ExportPage(ctx context.Context, ks base.KeyspaceID, pin *stor
 	for {
 		resp, err := r.export(ctx, ks, key, pin, req)
 		switch {
-		case status.Code(err) == codes.OutOfRange && ks.Splits():
+		case status.Code(err) == codes.OutOfRange && r.splits(ctx, ks):
 			if err = r.BumpRevision(ctx, ks, key, req.Revision); err != nil {
 				return nil, err
 			}
@@ -57,6 +59,12 @@ func (r *Replicas) ExportPage(ctx context.Context, ks base.KeyspaceID, pin *stor
 		}
 		return resp, nil
 	}
+}
+
+// splits is Splits after an error, which stands if the answer is not known.
+func (r *Replicas) splits(ctx context.Context, ks base.KeyspaceID) bool {
+	splits, _ := r.Splits(ctx, ks)
+	return splits
 }
 
 // Compacted is the error of a snapshot whose revision was compacted.

@@ -21,7 +21,11 @@ import (
 // replicas that were read, on the bounds of ranges, or on compactions up to the revision. etcd's hash, too, is the same before and after a compaction at its
 // revision.
 func (r *Replicas) HashKV(ctx context.Context, ks base.KeyspaceID, revision int64) (*pb.HashKVResponse, error) {
-	h := &keyspaceHash{r: r, ks: ks, asked: max(revision, 0)}
+	splits, err := r.Splits(ctx, ks)
+	if err != nil {
+		return nil, err
+	}
+	h := &keyspaceHash{r: r, ks: ks, splits: splits, asked: max(revision, 0)}
 	for h.restart(); !h.end; {
 		if err := h.page(ctx); err != nil {
 			return nil, err
@@ -35,9 +39,10 @@ func (r *Replicas) HashKV(ctx context.Context, ks base.KeyspaceID, revision int6
 
 // keyspaceHash is a hash in progress.
 type keyspaceHash struct {
-	r     *Replicas
-	ks    base.KeyspaceID
-	asked int64 // 0: the newest
+	r      *Replicas
+	ks     base.KeyspaceID
+	splits bool
+	asked  int64 // 0: the newest
 
 	revision int64 // revision of the hash; 0: not chosen yet
 	mark     int64 // highest compaction mark of a range
@@ -66,7 +71,7 @@ func (h *keyspaceHash) restart() {
 func (h *keyspaceHash) page(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
-	if h.revision == 0 && h.ks.Splits() { // choose a revision that all ranges have reached
+	if h.revision == 0 && h.splits { // choose a revision that all ranges have reached
 		fixed, err := h.r.FixRevision(ctx, h.ks, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 		if err != nil {
 			return err
@@ -83,7 +88,7 @@ func (h *keyspaceHash) page(ctx context.Context) error {
 	switch {
 	case err == nil:
 		return h.take(resp)
-	case status.Code(err) == codes.OutOfRange && h.ks.Splits():
+	case status.Code(err) == codes.OutOfRange && h.splits:
 		return h.r.BumpRevision(ctx, h.ks, h.after.GetKey(), h.revision) // refused if the revision is in the future
 	case status.Code(err) == codes.OutOfRange:
 		return rpctypes.ErrGRPCFutureRev
@@ -107,7 +112,7 @@ func (h *keyspaceHash) take(resp *rangepb.ChecksumResponse) error {
 		if h.asked > 0 && h.asked < h.mark {
 			return rpctypes.ErrGRPCCompacted
 		}
-		if h.restart(); h.revision == 0 && !h.ks.Splits() {
+		if h.restart(); h.revision == 0 && !h.splits {
 			h.revision = resp.Revision
 		}
 	}

@@ -90,7 +90,7 @@ func skipRevisions(b engine.Batch, d *metapb.RangeDescriptor, nowMicros int64) e
 	}
 	c := view.Counters
 	c.Revision += desc.RecoveryStep
-	if ks.Splits() { // revisions are times there
+	if ks.Splits() || desc.Converted(d) { // revisions are times there
 		c.Revision = max(c.Revision, base.Revision(nowMicros))
 	}
 	c.Compacted = c.Revision

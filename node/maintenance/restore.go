@@ -22,6 +22,7 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/keys"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/systable"
 )
@@ -294,17 +295,18 @@ func (r *restorer) commit() error {
 }
 
 func (r *restorer) endKeyspace(e *archivepb.KeyspaceEnd) error {
+	d := store.FirstDescriptor(r.rangeID(), r.space, base.NodeID(r.id.NodeId))
+	d.Conversion = r.current.Conversion
 	c := eval.Counters{Revision: base.Revision(r.current.Revision), Compacted: base.Revision(e.Compacted)}
 	if r.cfg.BumpRevision > 0 {
 		c.Revision += base.Revision(r.cfg.BumpRevision)
-		if r.space.Splits() { // based on time, which bounds the revisions of the first cluster
+		if r.space.Splits() || desc.Converted(d) { // based on time, which bounds the revisions of the first cluster
 			c.Revision = max(base.Revision(r.current.Revision), base.Revision(r.cfg.UnixMicros()-r.id.ClusterCreatedUnixMicros))
 		}
 	}
 	if r.cfg.MarkCompacted {
 		c.Compacted = c.Revision
 	}
-	d := store.FirstDescriptor(r.rangeID(), r.space, base.NodeID(r.id.NodeId))
 	r.ranges = append(r.ranges, store.NewRange{Descriptor: d, Counters: c, Grants: r.maxGrant})
 	return r.commit()
 }

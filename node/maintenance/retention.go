@@ -140,7 +140,9 @@ func (r *Retention) leading(of func(base.KeyspaceID) bool) (out []retention.Rang
 		}
 		ks := base.KeyspaceID(v.Descriptor.KeyspaceId)
 		if of(ks) && !ks.Managed() {
-			out = append(out, retention.Range{ID: id, Timed: !ks.Single(), Revision: v.Counters.Revision, Compacted: v.Counters.Compacted})
+			out = append(out, retention.Range{
+				ID: id, Timed: !ks.Single(), Converted: desc.Converted(v.Descriptor), Revision: v.Counters.Revision, Compacted: v.Counters.Compacted,
+			})
 		}
 	}
 	return out

@@ -17,6 +17,8 @@ import (
 type BackupCluster interface {
 	// Fix returns the newest revision of a keyspace. All writes up to it are visible, and no more can follow at or below it.
 	Fix(ctx context.Context, ks base.KeyspaceID) (int64, error)
+	// Descriptor returns the current descriptor of the range that holds key.
+	Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error)
 	// ExportPage reads a page after a position, and returns the start of the next page, or nil after the last.
 	ExportPage(ctx context.Context, ks base.KeyspaceID, pin *store.Pin, req *archivepb.ExportRequest) (*archivepb.ExportResponse, error)
 }
@@ -31,9 +33,10 @@ type Source struct {
 
 // keyspaceAt is a keyspace with the revision at which it is saved.
 type keyspaceAt struct {
-	id       base.KeyspaceID
-	name     string
-	revision int64
+	id         base.KeyspaceID
+	name       string
+	revision   int64
+	conversion metapb.Conversion
 }
 
 // Save writes a snapshot. It uses memory for a few pages, whatever the size of the data.
@@ -75,7 +78,11 @@ func fixRevisions(ctx context.Context, src *Source) ([]keyspaceAt, error) {
 	for i := range spaces {
 		k := &spaces[i]
 		err := withTimeout(ctx, func(ctx context.Context) (err error) {
-			k.revision, err = src.Cluster.Fix(ctx, k.id)
+			if k.revision, err = src.Cluster.Fix(ctx, k.id); err != nil || !k.id.Single() {
+				return err
+			}
+			d, err := src.Cluster.Descriptor(ctx, k.id, nil)
+			k.conversion = d.GetConversion()
 			return err
 		})
 		if err != nil {
@@ -94,7 +101,7 @@ func withTimeout(ctx context.Context, step func(context.Context) error) error {
 
 // save writes a keyspace.
 func save(ctx context.Context, c BackupCluster, k *keyspaceAt, pin *store.Pin, out *archive.Writer) error {
-	err := out.Keyspace(&archivepb.Keyspace{Name: k.name, Single: k.id.Single(), Revision: k.revision, KeyspaceId: uint64(k.id)})
+	err := out.Keyspace(&archivepb.Keyspace{Name: k.name, Single: k.id.Single(), Conversion: k.conversion, Revision: k.revision, KeyspaceId: uint64(k.id)})
 	if err != nil {
 		return err
 	}

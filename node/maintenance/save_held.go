@@ -102,6 +102,7 @@ func saveHeld(ctx context.Context, r engine.Reader, k *archivepb.Keyspace, repli
 		if views[i], err = apply.ReadView(r, base.RangeID(d.RangeId)); err != nil {
 			return err
 		}
+		k.Conversion = max(k.Conversion, views[i].Descriptor.Conversion)
 		revision, compacted = max(revision, views[i].Counters.Revision), max(compacted, views[i].Counters.Compacted)
 		if i >= listedReplicas {
 			k.MoreReplicas++

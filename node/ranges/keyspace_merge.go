@@ -21,7 +21,9 @@ func (m *Keyspaces) Merge(ctx context.Context, name string, key []byte, dryRun b
 	if err != nil {
 		return nil, err
 	}
-	if !ks.Splits() {
+	if splits, err := m.cfg.Cluster.Splits(ctx, ks); err != nil {
+		return nil, err
+	} else if !splits {
 		return nil, status.Errorf(codes.FailedPrecondition, "keyspace %s always has a single range: only ranges of sharded keyspaces can be merged", name)
 	}
 	left, right, err := m.neighbors(ctx, ks, key)

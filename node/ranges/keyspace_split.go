@@ -25,7 +25,9 @@ func (m *Keyspaces) Split(ctx context.Context, name string, key []byte, dryRun b
 	if err != nil {
 		return nil, nil, err
 	}
-	if !ks.Splits() {
+	if splits, err := m.cfg.Cluster.Splits(ctx, ks); err != nil {
+		return nil, nil, err
+	} else if !splits {
 		return nil, nil, status.Errorf(codes.FailedPrecondition, "keyspace %s always has a single range: only ranges of sharded keyspaces can be split", name)
 	}
 	if len(key) == 0 {

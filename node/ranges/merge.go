@@ -88,7 +88,7 @@ type alignment struct {
 // merge merges a range led by this node with a neighbor, if both are small and idle. The merged range is then looked at again.
 func (c *Controller) merge(ctx context.Context, id base.RangeID) {
 	view := c.store.View(id)
-	if view == nil || !base.KeyspaceID(view.Descriptor.KeyspaceId).Splits() {
+	if view == nil || !desc.Splits(view.Descriptor) {
 		return
 	}
 	own := view.Descriptor

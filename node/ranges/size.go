@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // watchSizes schedules size checks of the ranges that were written, and merges of those that have been quiet for long enough.
@@ -67,7 +68,7 @@ func (c *Controller) checkSize(ctx context.Context, id base.RangeID) error {
 		return err
 	}
 	c.reports.Sized(id, bytes)
-	if !base.KeyspaceID(view.Descriptor.KeyspaceId).Splits() || bytes < c.cfg.SplitBytes {
+	if !desc.Splits(view.Descriptor) || bytes < c.cfg.SplitBytes {
 		return nil
 	}
 	key, err := c.store.FindSplitKey(ctx, view.Descriptor)

@@ -28,7 +28,7 @@ type Attempt interface {
 func (r *Router) StartWrite(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, timeout time.Duration, wake func()) Attempt {
 	d := r.routes.find(ks, key)
 	data, err := r.encode(cmd)
-	if d == nil || err != nil {
+	if d == nil || err != nil || r.exceeds(cmd, d) {
 		return nil
 	}
 	w := &writeAttempt{r: r, q: *newRequest(ks, key), cmd: cmd, data: data}

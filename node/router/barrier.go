@@ -52,7 +52,7 @@ func (r *Router) blockWrites(ctx context.Context, ks base.KeyspaceID, a *multira
 	case err != nil:
 		return nil, err
 	}
-	return &multirange.Grant{Node: at, Descriptor: granted.Descriptor_, Revision: granted.Revision}, nil
+	return &multirange.Grant{Node: at, Descriptor: granted.Descriptor_, Revision: granted.Revision, Locked: granted.Locked}, nil
 }
 
 // bumpBlocked raises the revision of a range through its barrier, and removes that. Only the node that granted the barrier can do it.

@@ -135,6 +135,9 @@ func (s *servedStream) changes(id base.RangeID, until base.Instant, timeout time
 func (r *Router) Close(ctx context.Context, ks base.KeyspaceID, quiet []watchhub.IdleSpan) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
+	if splits, err := r.Splits(ctx, ks); !splits {
+		return err // the only range of a keyspace is never behind another
+	}
 	var (
 		mu     sync.Mutex
 		failed error

@@ -271,8 +271,11 @@ func TestClose(t *testing.T) {
 	if got := put(t, c, c.Nodes[1], sharded, "1", "x"); got >= int64(ahead) {
 		t.Errorf("revision in another range = %d, want it below %d", got, ahead)
 	}
-	if err := n.Close(c.Context(), base.KeyspaceDefault, idle("a")); err == nil {
-		t.Error("closing a keyspace with a single range succeeded")
+	// The hub cannot tell a single keyspace from a converted one, so it closes both.
+	last := put(t, c, n, base.KeyspaceDefault, "a", "x")
+	must(t, n.Close(c.Context(), base.KeyspaceDefault, idle("a")))
+	if got := put(t, c, n, base.KeyspaceDefault, "a", "x"); got != last+1 {
+		t.Errorf("revision in a single keyspace after Close = %d, want %d", got, last+1)
 	}
 }
 

@@ -11,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/meta/txn"
 )
 
 // checkCommand returns an error if a command from another node must not enter the log. A committed command that cannot be decoded would stop every
@@ -30,9 +31,11 @@ func checkCommand(data []byte) error {
 		err = proto.Unmarshal(body.Txn, &pb.TxnRequest{})
 	case *kvpb.Command_Compaction:
 		err = proto.Unmarshal(body.Compaction, &pb.CompactionRequest{})
+	case *kvpb.Command_TxnPrepare:
+		err = txn.CheckPart(body.TxnPrepare)
 	case *kvpb.Command_PublishDescriptor, *kvpb.Command_PublishDescriptors, *kvpb.Command_UnpublishDescriptor, *kvpb.Command_Split, *kvpb.Command_BumpRevision,
 		*kvpb.Command_Freeze, *kvpb.Command_Merge, *kvpb.Command_AbortMerge, *kvpb.Command_Unfreeze, *kvpb.Command_Subsumed,
-		*kvpb.Command_SetShardLeader, *kvpb.Command_ChangeShard,
+		*kvpb.Command_SetShardLeader, *kvpb.Command_ChangeShard, *kvpb.Command_TxnResolve, *kvpb.Command_TxnForget, *kvpb.Command_Convert,
 		*kvpb.Command_LeaseGrant, *kvpb.Command_LeaseRevoke, *kvpb.Command_LeaseAddSpan, *kvpb.Command_LeaseAttach, *kvpb.Command_LeaseDetach:
 	case *kvpb.Command_ChangeReplicas:
 		err = errors.New("a membership change is proposed on the leader's node only")
@@ -96,6 +99,14 @@ func newResponse(cmd *kvpb.Command) (proto.Message, error) {
 		return &kvpb.LeaseAttachResponse{}, nil
 	case *kvpb.Command_LeaseDetach:
 		return &kvpb.LeaseDetachResponse{}, nil
+	case *kvpb.Command_TxnPrepare:
+		return &kvpb.TxnPrepareResponse{}, nil
+	case *kvpb.Command_TxnResolve:
+		return &kvpb.TxnResolveResponse{}, nil
+	case *kvpb.Command_Convert:
+		return &kvpb.ConvertResponse{}, nil
+	case *kvpb.Command_TxnForget:
+		return &kvpb.TxnForgetResponse{}, nil
 	}
 	return nil, fmt.Errorf("a command of type %T has no response", cmd.Body)
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/multirange"
 )
 
@@ -21,7 +22,9 @@ func (r *Router) Compact(ctx context.Context, ks base.KeyspaceID, req *pb.Compac
 	if err != nil {
 		return nil, err
 	}
-	if !ks.Splits() {
+	if splits, err := r.Splits(ctx, ks); err != nil {
+		return nil, err
+	} else if !splits {
 		return r.compactRange(ctx, ks, nil, req.Revision, raw)
 	}
 	var last *pb.CompactionResponse
@@ -56,7 +59,7 @@ func (r *Router) compactRange(ctx context.Context, ks base.KeyspaceID, key []byt
 	defer cancel()
 	cmd := &kvpb.Command{Body: &kvpb.Command_Compaction{Compaction: req}}
 	msg, err := r.Write(ctx, ks, key, cmd)
-	if ks.Splits() && multirange.IsFutureRevision(err) {
+	if r.mayBeBehind(ctx, ks, err) {
 		if err = r.BumpRevision(ctx, ks, key, revision); err == nil {
 			msg, err = r.Write(ctx, ks, key, cmd)
 		}
@@ -65,9 +68,18 @@ func (r *Router) compactRange(ctx context.Context, ks base.KeyspaceID, key []byt
 	return resp, err
 }
 
+// mayBeBehind reports whether a range has refused a revision as a future one that another range may have reached.
+func (r *Router) mayBeBehind(ctx context.Context, ks base.KeyspaceID, refusal error) bool {
+	if !multirange.IsFutureRevision(refusal) {
+		return false
+	}
+	splits, _ := r.Splits(ctx, ks) // if that is not known, the refusal stands
+	return splits
+}
+
 // BumpRevision makes all later writes of the range that holds key get revisions above the given one.
 func (r *Router) BumpRevision(ctx context.Context, ks base.KeyspaceID, key []byte, revision int64) error {
 	bump := multirange.Request{Kind: multirange.BumpRevision, Key: key, Revision: revision}
-	_, err := r.Write(ctx, ks, key, bump.Command(0))
+	_, err := r.Write(ctx, ks, key, bump.Command(r.SinceCreation()+eval.RevisionLead)) // the revision of a transaction may be ahead of the clock
 	return err
 }

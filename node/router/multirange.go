@@ -10,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/multirange"
+	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -28,7 +29,7 @@ func (r *Router) FixRevision(ctx context.Context, ks base.KeyspaceID, req *pb.Ra
 }
 
 func (r *Router) newBarrier() raftgroup.BarrierID {
-	return raftgroup.BarrierID{Began: r.cfg.UnixMicros(), Node: r.cfg.Node, Seq: r.nextBarrier.Add(1)}
+	return raftgroup.BarrierID{Began: r.cfg.UnixMicros(), Node: r.cfg.Node, Seq: r.nextID.Add(1)}
 }
 
 // runMultiRange runs a read of several ranges to completion.
@@ -89,6 +90,8 @@ func (r *Router) execute(ctx context.Context, ks base.KeyspaceID, a *multirange.
 	case multirange.ReadPart:
 		x.Response = &pb.RangeResponse{}
 		x.Err = r.read(ctx, ks, a.Key, a.Request, x.Response)
+	case multirange.Lock:
+		x.Revision, x.Err = coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) { return txn.FixRevision(x, a.Request.Key, a.Request.RangeEnd) })
 	case multirange.Pause:
 		timer := time.NewTimer(a.For)
 		defer timer.Stop()

@@ -63,7 +63,7 @@ type onePage struct {
 
 func (p *onePage) read(ctx context.Context) error {
 	err := p.attempt(ctx)
-	if p.req.Revision > 0 && p.ks.Splits() && multirange.IsFutureRevision(err) {
+	if p.req.Revision > 0 && p.r.mayBeBehind(ctx, p.ks, err) {
 		if err = p.r.BumpRevision(ctx, p.ks, p.req.Key, p.req.Revision); err == nil {
 			err = p.attempt(ctx)
 		}

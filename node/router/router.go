@@ -20,7 +20,7 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/meta/multirange"
+	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/raftgroup"
@@ -60,7 +60,7 @@ type Router struct {
 	outages     outages
 	changeSlots chan struct{} // limits concurrent reads of change pages
 	nextReplica atomic.Uint64 // round-robin counter for the node that is asked for changes
-	nextBarrier atomic.Uint64
+	nextID      atomic.Uint64 // of write barriers and transactions
 
 	mu       sync.Mutex
 	streams  map[base.NodeID]*requestStream
@@ -88,9 +88,12 @@ func New(cfg Config, s *store.Store, p Peers, n Nodes) *Router {
 		outages: outages{ranges: make(map[base.RangeID]*outage)}, changeSlots: make(chan struct{}, watchPullsAtOnce),
 		streams: make(map[base.NodeID]*requestStream), serving: make(map[*servedStream]struct{}), changed: make(chan struct{}), ctx: ctx, cancel: cancel,
 	}
-	r.nextBarrier.Store(s.FirstID())
+	r.nextID.Store(s.FirstID())
 	return r
 }
+
+// Start starts the recovery of transactions. Requests are served without it.
+func (r *Router) Start() { r.start(r.recoverTxns) }
 
 // Stop cancels pending requests and waits for all goroutines.
 func (r *Router) Stop() {
@@ -154,7 +157,8 @@ func (r *Router) changes() <-chan struct{} {
 // SinceCreation returns the microseconds since the creation of the cluster, by the wall clock. Revisions of sharded keyspaces are based on it.
 func (r *Router) SinceCreation() int64 { return r.cfg.UnixMicros() - r.cfg.CreatedMicros }
 
-// Write brings a command to the leader of the range that holds key, and returns its response when it is applied there.
+// Write brings a command to the leader of the range that holds key, and returns its response when it is applied there. A transaction or a
+// deletion may have keys in other ranges too.
 func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd *kvpb.Command) (proto.Message, error) {
 	data, err := r.encode(cmd)
 	if err != nil {
@@ -181,6 +185,9 @@ func (r *Router) write(ctx context.Context, q *request, cmd *kvpb.Command, data 
 	defer span.End(nil)
 	for {
 		to, err := r.next(ctx, q) // finds the range, or waits for a leader after a failure
+		if r.exceeds(cmd, to.desc) || txn.Supports(cmd) && r.needsCoordinator(ctx, q.Keyspace, err) {
+			return coordinate(ctx, r, q.Keyspace, func(x txn.Executor) (proto.Message, error) { return txn.Write(x, cmd) })
+		}
 		if err != nil {
 			return nil, err
 		}
@@ -214,7 +221,7 @@ func (r *Router) Range(ctx context.Context, ks base.KeyspaceID, req *pb.RangeReq
 	if errors.As(err, &several) {
 		return r.readSeveral(ctx, ks, req)
 	}
-	if ks.Splits() && multirange.IsFutureRevision(err) {
+	if r.mayBeBehind(ctx, ks, err) {
 		if err = r.BumpRevision(ctx, ks, req.Key, req.Revision); err == nil {
 			err = r.read(ctx, ks, req.Key, req, out)
 		}
@@ -225,7 +232,11 @@ func (r *Router) Range(ctx context.Context, ks base.KeyspaceID, req *pb.RangeReq
 // ReadTxn evaluates a read-only transaction.
 func (r *Router) ReadTxn(ctx context.Context, ks base.KeyspaceID, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 	out := &pb.TxnResponse{}
-	return out, r.read(ctx, ks, eval.FirstKey(req), req, out)
+	err := r.read(ctx, ks, eval.FirstKey(req), req, out)
+	if r.needsCoordinator(ctx, ks, err) {
+		return coordinate(ctx, r, ks, func(x txn.Executor) (*pb.TxnResponse, error) { return txn.Run(x, req) })
+	}
+	return out, err
 }
 
 // read serves a linearizable read from the local replica, or from another node if there is none.
@@ -255,8 +266,22 @@ func (r *Router) readAt(ctx context.Context, to target, req, out proto.Message) 
 }
 
 // readHere serves a linearizable read from the local replica: at once if it holds a valid lease, and otherwise when it has applied all that was committed.
-// If that takes too long, the read can be repeated elsewhere.
+// It waits for locks on its keys. If that takes too long, the read can be repeated elsewhere.
 func (r *Router) readHere(ctx context.Context, id base.RangeID, req, out proto.Message) error {
+	err := r.readCaughtUp(ctx, id, req, out)
+	for {
+		locked, ok := err.(*apply.Locked)
+		if !ok {
+			return err
+		}
+		if _, err := r.store.Wait(ctx, func(until base.Instant, done store.Done) { r.store.AwaitUnlocked(locked, until, done) }); err != nil {
+			return err
+		}
+		err = r.store.Read(id, req, out)
+	}
+}
+
+func (r *Router) readCaughtUp(ctx context.Context, id base.RangeID, req, out proto.Message) error {
 	if served, err := r.store.ReadLeased(id, req, out); served {
 		return err
 	}

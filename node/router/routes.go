@@ -285,6 +285,18 @@ func (r *Router) Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte)
 	return out, err
 }
 
+// Splits reports whether the ranges of a keyspace may split. For a single keyspace it asks the first range, unless the conversion is known to be finished.
+func (r *Router) Splits(ctx context.Context, ks base.KeyspaceID) (bool, error) {
+	if !ks.Single() {
+		return ks.Splits(), nil
+	}
+	if desc.Splits(r.routes.find(ks, nil)) {
+		return true, nil
+	}
+	d, err := r.Descriptor(ctx, ks, nil)
+	return err == nil && desc.Splits(d), err
+}
+
 func (r *Router) descriptorHere(ctx context.Context, id base.RangeID) (proto.Message, error) {
 	if err := r.store.AwaitRead(ctx, id); err != nil {
 		return nil, err

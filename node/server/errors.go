@@ -60,7 +60,7 @@ func ToStatus(err error) error {
 		}
 		return rpctypes.ErrGRPCLeaderChanged
 	case errors.As(err, &several):
-		return status.Error(codes.FailedPrecondition, "etcdserver: "+several.Error())
+		return status.Error(codes.FailedPrecondition, "etcdserver: "+several.Error()+"; transactions over ranges need cairn upgrade finalize")
 	case errors.As(err, &moved):
 		return rpctypes.ErrGRPCUnhealthy // the index was not updated within the request's time
 	case errors.As(err, &noRange):

@@ -256,8 +256,12 @@ func (n *fakeNode) Find(_ context.Context, name string) (base.KeyspaceID, error)
 func (n *fakeNode) Create(context.Context, *clusterpb.CreateKeyspaceRequest) (*metapb.KeyspaceRecord, error) {
 	return nil, n.err
 }
-func (n *fakeNode) Drop(context.Context, string) (int, error)              { return 0, n.err }
-func (n *fakeNode) List(context.Context) ([]*metapb.KeyspaceRecord, error) { return nil, n.err }
+func (n *fakeNode) Drop(context.Context, string) (int, error)                { return 0, n.err }
+func (n *fakeNode) List(context.Context) ([]*metapb.KeyspaceRecord, error)   { return nil, n.err }
+func (n *fakeNode) Convert(context.Context, string, metapb.Conversion) error { return n.err }
+func (n *fakeNode) Conversions(context.Context, []*metapb.KeyspaceRecord) (map[string]metapb.Conversion, error) {
+	return nil, n.err
+}
 func (n *fakeNode) Ranges(context.Context, string) ([]*clusterpb.IndexedRange, error) {
 	return nil, n.err
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/systable"
 )
 
@@ -36,6 +37,12 @@ func (c *services) findKeyspace(ctx context.Context, name string) (base.Keyspace
 		return base.KeyspaceDefault, nil
 	}
 	return c.node().Keyspaces.Find(ctx, name)
+}
+
+// splits reports whether the ranges of a keyspace may split, as far as this node knows.
+func (c *services) splits(ks base.KeyspaceID) bool {
+	n := c.node()
+	return ks.Splits() || n != nil && desc.Splits(n.Router.Where(ks, nil).Range)
 }
 
 // hideSecrets ends a span of etcd's API before the records of `sys` that hold secrets. It refuses one that starts there.
@@ -90,10 +97,19 @@ func (s *clusterService) DropKeyspace(ctx context.Context, req *clusterpb.DropKe
 	return &clusterpb.DropKeyspaceResponse{Ranges: uint64(n)}, err
 }
 
+// ConvertKeyspace converts a single keyspace to a sharded one.
+func (s *clusterService) ConvertKeyspace(ctx context.Context, req *clusterpb.ConvertKeyspaceRequest) (*clusterpb.ConvertKeyspaceResponse, error) {
+	return &clusterpb.ConvertKeyspaceResponse{}, s.cfg.node().Keyspaces.Convert(ctx, req.Name, req.To)
+}
+
 // ListKeyspaces lists the keyspaces created by users.
 func (s *clusterService) ListKeyspaces(ctx context.Context, _ *clusterpb.ListKeyspacesRequest) (*clusterpb.ListKeyspacesResponse, error) {
 	recs, err := s.cfg.node().Keyspaces.List(ctx)
-	return &clusterpb.ListKeyspacesResponse{Keyspaces: recs}, err
+	if err != nil {
+		return nil, err
+	}
+	conversions, err := s.cfg.node().Keyspaces.Conversions(ctx, recs)
+	return &clusterpb.ListKeyspacesResponse{Keyspaces: recs, Conversions: conversions}, err
 }
 
 // ListRanges lists the ranges in the range index.

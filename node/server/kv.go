@@ -11,6 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/lease"
 )
 
@@ -116,7 +117,7 @@ func (c *services) txnCommand(ctx context.Context, req *pb.TxnRequest) (*kvpb.Co
 	if err := c.node().Maintenance.Admit(ctx, eval.Puts(req)); err != nil {
 		return nil, err
 	}
-	body, err := proto.Marshal(req)
+	body, err := proto.Marshal(txn.GuardQueue(req))
 	if err != nil {
 		return nil, err
 	}

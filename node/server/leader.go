@@ -69,7 +69,7 @@ func (s *Server) guard(ctx context.Context, req any) (guarded context.Context, r
 // must not fail because another range has no leader. It fails only if this node knows no leader of any range that it looks at: then it is
 // cut off.
 func (s *Server) led(ks base.KeyspaceID, key []byte, known map[base.KeyspaceID]bool) bool {
-	if !ks.Splits() {
+	if !s.cfg.splits(ks) {
 		return s.firstLed(ks, known)
 	}
 	if len(key) > 0 {

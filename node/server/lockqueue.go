@@ -6,9 +6,6 @@ import (
 	"errors"
 	"fmt"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -20,8 +17,8 @@ import (
 // lockQueue is the protocol by which etcd's clients agree on an owner: each candidate writes a key with its lease under a common prefix, and the oldest
 // key owns. Locks and elections both use it. etcd's own client implements it too, and can take part in the same queue.
 //
-// The create revision of the owner's key is its fencing token: later owners have higher ones. That holds for revisions of a single range only, so the
-// prefix must lie in one range. The transaction that writes the key also reads the prefix, and is rejected if that spans several ranges.
+// The create revision of the owner's key is its fencing token: later owners have higher ones. That holds in several ranges too, because the
+// transaction that writes the key also reads the prefix, so its revision is above those of all ranges of the queue.
 type lockQueue struct {
 	kv *kvService
 	ks base.KeyspaceID
@@ -34,11 +31,7 @@ type lockQueue struct {
 	created   bool  // by this call
 }
 
-var (
-	errSessionExpired = errors.New("mutex: session is expired") // etcd's text
-	errQueueSplit     = status.Error(codes.FailedPrecondition, "etcdserver: the keys of this lock or election lie in several ranges: choose another name, "+
-		"or merge the ranges (cairn range merge)")
-)
+var errSessionExpired = errors.New("mutex: session is expired") // etcd's text
 
 // queue returns the lock queue with this name in the request's keyspace.
 func (s *queueService) queue(ctx context.Context, name []byte, lease int64) *lockQueue {
@@ -89,10 +82,6 @@ func (c *lockQueue) enqueue(ctx context.Context, value []byte) (h *pb.ResponseHe
 		Success: []*pb.RequestOp{opPut(&pb.PutRequest{Key: c.key, Value: value, Lease: c.lease}), opRange(c.oldest())},
 		Failure: []*pb.RequestOp{opRange(&pb.RangeRequest{Key: c.key}), opRange(c.oldest())},
 	})
-	var several *base.SeveralRanges
-	if errors.As(err, &several) {
-		return nil, nil, false, errQueueSplit
-	}
 	if err != nil {
 		return nil, nil, false, err
 	}

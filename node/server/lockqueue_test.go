@@ -117,12 +117,3 @@ func TestStopEndsWaitForLock(t *testing.T) {
 		t.Errorf("transactions: got %v, want a put and a deletion of the key", txns)
 	}
 }
-
-func TestLockOverSeveralRangesIsRefused(t *testing.T) {
-	n := newLockedNode()
-	n.err = &base.SeveralRanges{}
-	_, done := lock(t, n)
-	if err := <-done; !sameStatus(err, errQueueSplit) {
-		t.Errorf("Lock: got %v, want %v", err, errQueueSplit)
-	}
-}

@@ -94,7 +94,7 @@ func (c *services) remoteReplica(ctx context.Context, r *metapb.RangeDescriptor)
 // MoveLeader transfers the leadership of a single keyspace's range. As in etcd, only the leader accepts it.
 func (s *maintenanceService) MoveLeader(ctx context.Context, req *pb.MoveLeaderRequest) (*pb.MoveLeaderResponse, error) {
 	ks := s.cfg.keyspace(ctx)
-	if ks.Splits() {
+	if s.cfg.splits(ks) {
 		return nil, status.Error(codes.FailedPrecondition,
 			"etcdserver: the keyspace is sharded, and each of its ranges has its own leader: use cairn range transfer")
 	}

@@ -82,6 +82,8 @@ type Keyspaces interface {
 	Create(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*metapb.KeyspaceRecord, error)
 	Drop(ctx context.Context, name string) (ranges int, err error)
 	List(ctx context.Context) ([]*metapb.KeyspaceRecord, error)
+	Convert(ctx context.Context, name string, to metapb.Conversion) error
+	Conversions(ctx context.Context, created []*metapb.KeyspaceRecord) (map[string]metapb.Conversion, error)
 	Ranges(ctx context.Context, name string) ([]*clusterpb.IndexedRange, error)
 	Split(ctx context.Context, name string, key []byte, dryRun bool) (left, right *metapb.RangeDescriptor, err error)
 	ChangeShard(ctx context.Context, req *clusterpb.ChangeShardRequest) (*metapb.RangeDescriptor, error)

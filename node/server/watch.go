@@ -32,7 +32,7 @@ func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb
 	cfg := s.s.cfg
 	ks := cfg.keyspace(ctx)
 	w := &watchStream{s: s.s, stream: stream, pass: passOf(ctx), ks: ks, ended: make(chan struct{}), roomFreed: make(chan struct{}, 1), leader: requiresLeader(ctx)}
-	if w.leader && !ks.Splits() && !cfg.hasLeader(ks, nil) {
+	if w.leader && !cfg.splits(ks) && !cfg.hasLeader(ks, nil) {
 		return rpctypes.ErrGRPCNoLeader
 	}
 	var err error
@@ -166,7 +166,7 @@ func (w *watchStream) create(r *pb.WatchCreateRequest) {
 	}
 	if w.leader {
 		w.mu.Lock()
-		if len(w.keys) < watchLeaderKeys && (w.ks.Splits() || len(w.keys) == 0) {
+		if len(w.keys) < watchLeaderKeys && (len(w.keys) == 0 || w.s.cfg.splits(w.ks)) {
 			w.keys = append(w.keys, spec.Start)
 		}
 		w.mu.Unlock()

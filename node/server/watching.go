@@ -38,7 +38,7 @@ func (x *watchStreams) endAll(err error) {
 
 // led reports whether the ranges in which a stream's watches begin have leaders.
 func (w *watchStream) led(known map[base.KeyspaceID]bool) bool {
-	if !w.ks.Splits() {
+	if !w.s.cfg.splits(w.ks) {
 		return w.s.firstLed(w.ks, known)
 	}
 	w.mu.Lock()

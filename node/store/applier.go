@@ -144,6 +144,7 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 				a.s.compactor.signal()
 			}
 			a.s.bulk.follow(queue[i].Range, r.view.Load())
+			a.s.followTxns(queue[i].Range, r.view.Load())
 			if n := len(a.results[i].Outcomes); n > 0 {
 				a.s.countApplied(queue[i].Range, r, queue[i].Entries, n)
 			}
@@ -163,11 +164,21 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 		a.s.endAllSubsumed(a.results[i].Merges)
 	}
 	for i := range queue {
-		for _, o := range a.results[i].Outcomes {
-			a.s.waiters.resolve(o.ID.Seq, o.Response, o.Err)
-		}
+		a.answer(queue[i].Range, a.results[i].Outcomes)
 	}
 	return nil
+}
+
+// answer passes outcomes to their waiters. Proposals that met a lock are parked until it is gone.
+func (a *applier) answer(id base.RangeID, outcomes []apply.Outcome) {
+	for _, o := range outcomes {
+		if locked, ok := o.Err.(*apply.Locked); !ok {
+			a.s.waiters.resolve(o.ID.Seq, o.Response, o.Err)
+		} else if w, ok := a.s.waiters.take(o.ID.Seq); ok {
+			a.s.park(w, locked)
+		}
+	}
+	a.s.unpark(id)
 }
 
 // replica returns the replica for an Apply, with its state machine loaded. It returns nil if the range was merged into its neighbor: then

@@ -70,6 +70,9 @@ func (w *worker) onBarrierReady(x *raftgroup.BarrierReady) {
 		// The left neighbor decides whether the merge completes, and a barrier here would block it.
 		w.s.unblock(x.Range, x.ID, x.Waiter)
 		w.s.waiters.resolve(uint64(x.Waiter), nil, &base.Throttled{What: "write barriers of " + x.Range.String() + " during a merge", RetryAfter: base.ThrottleRetry})
+	case v.Intent != nil:
+		w.s.unblock(x.Range, x.ID, x.Waiter)
+		w.s.waiters.resolve(uint64(x.Waiter), &rangepb.BlockWritesResponse{Descriptor_: v.Descriptor, Locked: true}, nil)
 	default:
 		w.s.waiters.resolve(uint64(x.Waiter), &rangepb.BlockWritesResponse{Descriptor_: v.Descriptor, Revision: int64(v.Counters.Revision)}, nil)
 	}

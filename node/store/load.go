@@ -220,7 +220,7 @@ func (t *loadStats) measure(s *Store, id base.RangeID, d *metapb.RangeDescriptor
 		t.restart(s, id)
 	}
 	t.of, t.led = d, led
-	if d == nil || !led || !base.KeyspaceID(d.KeyspaceId).Splits() {
+	if !led || !desc.Splits(d) {
 		threshold = 0
 	}
 	wasHot := t.meter.Hot()

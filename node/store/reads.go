@@ -18,7 +18,7 @@ import (
 )
 
 // Read evaluates a RangeRequest, PageRequest or read-only TxnRequest on the current state of the local replica and stores the response in
-// out. For a linearizable read, call ReadIndex first.
+// out. For a linearizable read, call ReadIndex first. After an *apply.Locked, call AwaitUnlocked and read again.
 //
 // The engine is read without a lock while entries are applied. Read takes the view first and reads at its revision, so concurrent writes
 // are above it. Only a compaction can remove versions during the read; the view then shows it, and Read retries at the newer revision.
@@ -98,6 +98,9 @@ func take(out, resp *pb.RangeResponse) {
 func refusal(view *apply.View, err error) error {
 	if err == eval.ErrOutOfSpan {
 		return &base.RangeMoved{Range: base.RangeID(view.Descriptor.RangeId), Descriptors: []*metapb.RangeDescriptor{view.Descriptor}}
+	}
+	if err == eval.ErrLocked {
+		return &apply.Locked{Range: base.RangeID(view.Descriptor.RangeId), By: view.Intent.Prepare.Id}
 	}
 	return err
 }

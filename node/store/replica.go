@@ -69,6 +69,7 @@ func (s *Store) load(id base.RangeID) error {
 	s.replicas[id] = r
 	s.mu.Unlock()
 	s.bulk.follow(id, r.view.Load())
+	s.followTxns(id, r.view.Load())
 	s.onReplicaReplaced(id)
 	return nil
 }

@@ -117,6 +117,8 @@ type Store struct {
 	loads        allLoadStats
 	polls        polls
 	bulk         bulkDeletes
+	txns         unfinishedTxns
+	parked       parked
 	changesCache changesCache
 	syncs        histogram.Histogram // from the commit of a batch until it is durable
 	commits      histogram.Histogram // of applied entries to the engine
@@ -126,6 +128,7 @@ type Store struct {
 	observers    Observers
 
 	newFormats atomic.Bool   // see SetClusterVersion
+	allowsTxns atomic.Bool   // likewise
 	emptied    atomic.Int64  // how often a worker has emptied an expired segment
 	inUse      atomic.Bool   // see SetInUse
 	hibernated atomic.Int64  // replicas hibernated since memory was last released
@@ -168,6 +171,8 @@ func New(cfg Config) (*Store, error) {
 	s.exec = &goroutines{s: s}
 	s.snapshots, s.compactor = newSnapshots(s), newCompactor(s)
 	s.bulk = bulkDeletes{s: s, wake: make(chan struct{}, 1), of: make(map[base.RangeID]*bulkDelete)}
+	s.txns = unfinishedTxns{of: make(map[base.RangeID][]*unfinishedTxn), appeared: make(chan struct{}, 1)}
+	s.parked.of = make(map[base.RangeID][]parkedWaiter)
 	if s.supports, err = newSupports(s); err != nil {
 		return nil, fmt.Errorf("store: %w", err)
 	}
@@ -186,6 +191,9 @@ func New(cfg Config) (*Store, error) {
 func (s *Store) SetClusterVersion(v base.Version) {
 	if !v.Less(base.VersionLogFormats) {
 		s.newFormats.Store(true)
+	}
+	if !v.Less(base.VersionTransactions) {
+		s.allowsTxns.Store(true)
 	}
 }
 
@@ -289,6 +297,7 @@ func (s *Store) expire() {
 func (s *Store) expireAll() {
 	now := s.Now()
 	s.waiters.expire(now)
+	s.unparkAll()
 	s.changesCache.expire(now)
 	s.bulk.retry()
 	s.snapshots.expire(now)
@@ -307,6 +316,7 @@ func (s *Store) Stop() {
 		}
 		s.exec.wait()
 		s.waiters.stop()
+		s.unparkAll()
 		s.close()
 	})
 }
@@ -338,9 +348,13 @@ func (s *Store) admin(id base.RangeID, a raftgroup.Admin) {
 
 // Enqueue is like Propose, but returns at once. done gets the outcome.
 func (s *Store) Enqueue(p raftgroup.Proposal, deadline base.Instant, done Done) {
-	seq := s.nextID.Add(1)
-	if !s.waiters.add(seq, waiter{done: s.counted(done), deadline: deadline, write: true}) {
-		done(nil, base.ErrStopped)
+	s.enqueue(waiter{done: s.counted(done), deadline: deadline, write: true, proposal: p})
+}
+
+func (s *Store) enqueue(w waiter) {
+	seq, p := s.nextID.Add(1), w.proposal
+	if !s.waiters.add(seq, w) {
+		w.done(nil, base.ErrStopped)
 		return
 	}
 	p.ID = raftgroup.ProposalID{Node: s.node, Seq: seq}

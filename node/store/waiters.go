@@ -25,6 +25,9 @@ type waiter struct {
 	deadline base.Instant
 	write    bool
 	barrier  *barrierKey // only for requests for a write barrier
+
+	proposal raftgroup.Proposal // of a write, in case it meets a lock
+	parked   base.Instant       // when it first met one; 0: never
 }
 
 func newWaiters() *waiters { return &waiters{waiting: make(map[uint64]waiter)} }
@@ -42,15 +45,20 @@ func (w *waiters) add(id uint64, x waiter) bool {
 
 // resolve ends one waiter, if it is still pending.
 func (w *waiters) resolve(id uint64, m proto.Message, err error) {
+	if x, ok := w.take(id); ok {
+		x.done(m, err)
+	}
+}
+
+// take removes a waiter, if it is still pending.
+func (w *waiters) take(id uint64) (waiter, bool) {
 	w.mu.Lock()
+	defer w.mu.Unlock()
 	x, ok := w.waiting[id]
 	if ok {
 		delete(w.waiting, id)
 	}
-	w.mu.Unlock()
-	if ok {
-		x.done(m, err)
-	}
+	return x, ok
 }
 
 // barrierKey returns the key that a pending barrier request is for, or false if the request has ended.

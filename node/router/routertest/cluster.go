@@ -87,6 +87,7 @@ func New(t testing.TB, nodes int, add func(*Node)) *Cluster {
 		n.Observers.Hibernated = n.Router
 		n.Store.Observe(n.Observers)
 		c.must(n.Store.Start(n.link))
+		n.Start()
 		n.Learn(FirstRange(base.RangeRoot))
 	}
 	for _, d := range firstRanges() {
@@ -125,6 +126,13 @@ func (c *Cluster) newNode(id base.NodeID) *Node {
 		n.link.Close()
 	}
 	return n
+}
+
+// AllowTxns raises the cluster version of all nodes to one with transactions over ranges.
+func (c *Cluster) AllowTxns() {
+	for _, n := range c.Nodes {
+		n.Store.SetClusterVersion(base.VersionTransactions)
+	}
 }
 
 // Stop stops a node as if it had crashed, except that its parts finish what they are doing.

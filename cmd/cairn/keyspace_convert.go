@@ -1,0 +1,72 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+)
+
+// convertedKinds names the kind of a keyspace that was created as a single one.
+var convertedKinds = map[metapb.Conversion]string{
+	metapb.Conversion_CONVERSION_UNSPECIFIED: "single",
+	metapb.Conversion_CONVERSION_STARTED:     "converting",
+	metapb.Conversion_CONVERSION_FINISHED:    "sharded",
+}
+
+// conversionEffects says what a step changes for clients.
+var conversionEffects = map[metapb.Conversion]string{
+	metapb.Conversion_CONVERSION_STARTED: `  - Revisions jump to the microseconds since the cluster was created, and have gaps from then on. They still only grow.
+  - Clients that count revisions, or that compact at "the current revision minus N", no longer get what they expect.
+  - --auto-compaction-mode revision no longer compacts the keyspace: use periodic.`,
+	metapb.Conversion_CONVERSION_FINISHED: `  - The keyspace splits as it grows. This cannot be undone.
+  - Requests for keys in different ranges may get revisions that are equal, or not in the order of the requests.`,
+}
+
+func newKeyspaceConvert(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "convert NAME",
+		Short: "Turn a single keyspace into a sharded one",
+		Long: `Turn a single keyspace into a sharded one, while clients use it. Keys, history, leases and watches stay as they are. It takes two steps.
+
+--sharded starts the conversion. Try your clients then: --single goes back, and revisions count one by one from where they are.
+` + conversionEffects[metapb.Conversion_CONVERSION_STARTED] + `
+
+--finish ends it.
+` + conversionEffects[metapb.Conversion_CONVERSION_FINISHED],
+		Example: `  cairn keyspace convert default --sharded --yes
+  cairn keyspace convert default --single
+  cairn keyspace convert default --finish --yes`,
+		Args: cobra.ExactArgs(1),
+	}
+	start := c.Flags().Bool("sharded", false, "start the conversion: revisions get gaps")
+	finish := c.Flags().Bool("finish", false, "finish the conversion: the keyspace may split")
+	c.Flags().Bool("single", false, "revert a conversion that is not finished") // not read: exactly one of the three flags is set
+	confirmed := c.Flags().Bool("yes", false, "confirm what changes for clients")
+	c.MarkFlagsMutuallyExclusive("sharded", "finish", "single")
+	c.MarkFlagsOneRequired("sharded", "finish", "single")
+	completeArgs(c, e, listKeyspaces)
+	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
+		req, next := &clusterpb.ConvertKeyspaceRequest{Name: args[0]}, ""
+		switch {
+		case *start:
+			req.To = metapb.Conversion_CONVERSION_STARTED
+			next = fmt.Sprintf("If your clients work, run cairn keyspace convert %s --finish. To go back, use --single.\n", req.Name)
+		case *finish:
+			req.To = metapb.Conversion_CONVERSION_FINISHED
+		}
+		if effects := conversionEffects[req.To]; effects != "" && !*confirmed {
+			return &usageError{[]error{errors.New("this changes the keyspace for its clients; confirm with --yes:\n" + effects)}}
+		}
+		if _, err := cl.ConvertKeyspace(ctx, req); err != nil {
+			return err
+		}
+		kind := convertedKinds[req.To]
+		return out.value(map[string]any{"name": req.Name, "kind": kind}, "keyspace %s is %s\n%s", req.Name, kind, next)
+	})
+	return c
+}

@@ -1,0 +1,122 @@
+package eval
+
+import (
+	"bytes"
+	"errors"
+	"slices"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/kv/keys"
+)
+
+// The locks of a range's intent (RFC 18). A write waits for every lock on its keys, and a read of the latest state for write locks.
+
+// ErrLocked means that a command or read must wait until the range's intent is resolved. It has no effect.
+var ErrLocked = errors.New("a transaction over several ranges has locked the keys")
+
+// AtCeiling reports whether the range's intent leaves no revision for another write.
+func (e *Env) AtCeiling() bool {
+	return e.Intent != nil && int64(e.NextRevision()) >= e.Intent.Ceiling
+}
+
+// locked reports whether an access to the keys of a request conflicts with a lock.
+func (e *Env) locked(key, rangeEnd []byte, write bool) bool {
+	start, end := Bounds(key, rangeEnd)
+	return slices.ContainsFunc(e.Intent.Locks, func(l *kvpb.TxnLock) bool {
+		return (write || l.Write) && before(start, l.End) && before(l.Start, end)
+	})
+}
+
+// before reports whether key lies before the end of a span.
+func before(key, end []byte) bool { return len(end) == 0 || bytes.Compare(key, end) < 0 }
+
+// readLocked reports whether a read must wait. One at a given revision need not: the range has reached it, so it is below the transaction's.
+func (e *Env) readLocked(req *pb.RangeRequest) bool {
+	return e.Intent != nil && req.GetRevision() <= 0 && e.locked(req.GetKey(), req.GetRangeEnd(), false)
+}
+
+func (e *Env) putLocked(req *pb.PutRequest) bool {
+	return e.locked(req.GetKey(), nil, true) || e.Detaches(req.GetLease())
+}
+
+// Detaches reports whether the range's intent deletes the keys of a lease.
+func (e *Env) Detaches(lease int64) bool {
+	d := e.Intent.GetPrepare().GetDetach()
+	return d != nil && d.Id == lease
+}
+
+// txnLocked reports whether any branch of a transaction must wait.
+func (e *Env) txnLocked(t *pb.TxnRequest) bool {
+	compareLocked := func(c *pb.Compare) bool { return e.locked(c.GetKey(), c.GetRangeEnd(), false) }
+	return slices.ContainsFunc(t.GetCompare(), compareLocked) || anyOp(t, func(op *pb.RequestOp) bool {
+		switch r := op.GetRequest().(type) {
+		case *pb.RequestOp_RequestRange:
+			return e.readLocked(r.RequestRange)
+		case *pb.RequestOp_RequestPut:
+			return e.putLocked(r.RequestPut)
+		case *pb.RequestOp_RequestDeleteRange:
+			return e.locked(r.RequestDeleteRange.GetKey(), r.RequestDeleteRange.GetRangeEnd(), true)
+		}
+		return slices.ContainsFunc(op.GetRequestTxn().GetCompare(), compareLocked)
+	})
+}
+
+// LeaseLocked reports whether the end of a lease must wait for the range's intent.
+func LeaseLocked(r engine.Reader, env *Env, lease int64) (locked bool, err error) {
+	if env.Intent == nil {
+		return false, nil
+	}
+	locked = env.AtCeiling() || env.Detaches(lease) || slices.Contains(env.Intent.Leases, lease)
+	for _, l := range env.Intent.Locks {
+		if locked || err != nil {
+			break
+		}
+		err = walk(r, keys.RangeLeaseKeySpan(env.Range, lease, l.Start), func(it engine.Iterator) (more bool, err error) {
+			_, key, _ := keys.LeaseOf(it.Key())
+			locked = before(key, l.End)
+			return false, nil
+		})
+	}
+	return locked, err
+}
+
+// lock adds the locks and leases of a transaction's part to its intent.
+func lock(intent *kvpb.TxnIntent, part *pb.TxnRequest) {
+	add := func(key, rangeEnd []byte, write bool) {
+		if start, end := Bounds(key, rangeEnd); len(key) > 0 {
+			intent.Locks = append(intent.Locks, &kvpb.TxnLock{Start: start, End: end, Write: write})
+		}
+	}
+	for _, c := range part.Compare {
+		add(c.Key, c.RangeEnd, false)
+	}
+	for _, op := range part.Success {
+		switch r := op.Request.(type) {
+		case *pb.RequestOp_RequestRange:
+			add(r.RequestRange.Key, r.RequestRange.RangeEnd, false)
+		case *pb.RequestOp_RequestPut:
+			add(r.RequestPut.Key, nil, true)
+			if id := r.RequestPut.Lease; id != 0 {
+				intent.Leases = append(intent.Leases, id)
+			}
+		case *pb.RequestOp_RequestDeleteRange:
+			add(r.RequestDeleteRange.Key, r.RequestDeleteRange.RangeEnd, true)
+		}
+	}
+}
+
+// lockLease adds write locks on the keys of a lease to an intent.
+func lockLease(r engine.Reader, env *Env, intent *kvpb.TxnIntent, lease int64) error {
+	held, next, err := ReadLeaseKeys(r, env, lease, nil, leaseLocks)
+	for _, key := range held {
+		start, end := Bounds(key, nil)
+		intent.Locks = append(intent.Locks, &kvpb.TxnLock{Start: start, End: end, Write: true})
+	}
+	if next != nil {
+		intent.Locks = append(intent.Locks, &kvpb.TxnLock{Start: next, End: env.End, Write: true})
+	}
+	return err
+}

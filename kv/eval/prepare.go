@@ -1,0 +1,114 @@
+package eval
+
+import (
+	"errors"
+	"fmt"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// A range evaluates its part of a transaction over several ranges in two steps (RFC 18). Prepare compares and checks, and Commit executes. The locks
+// keep the results of the first step valid, so the second is never refused.
+
+// Prepare sets env.Intent, and raises the range's revision to the present. The response is nil if env does not want one.
+func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareResponse, error) {
+	part := &pb.TxnRequest{}
+	if err := decode(c.Part, part); err != nil {
+		return nil, err
+	}
+	revision := max(int64(env.Counters.Revision), env.NowMicros)
+	for _, op := range part.Success {
+		if at := op.GetRequestRange().GetRevision(); at <= env.NowMicros+RevisionLead {
+			revision = max(revision, at) // another range may have reached it
+		}
+	}
+	env.Counters.Revision = base.Revision(revision)
+	env.Intent = &kvpb.TxnIntent{Prepare: c, Ceiling: max(revision+minHeadroom, env.NowMicros+RevisionLead)}
+	lock(env.Intent, part)
+	if c.Detach != nil {
+		if err := lockLease(p.b, env, env.Intent, c.Detach.Id); err != nil {
+			return nil, err
+		}
+	}
+	if !env.WantResponse {
+		return nil, nil
+	}
+	w := p.begin(env)
+	return (&execution{view: &w.view, env: env, w: w}).prepare(part)
+}
+
+// prepare evaluates all comparisons of a part, and checks each operation on its own.
+func (x *execution) prepare(part *pb.TxnRequest) (resp *kvpb.TxnPrepareResponse, err error) {
+	resp = &kvpb.TxnPrepareResponse{Ceiling: x.env.Intent.Ceiling, Compares: make([]kvpb.CompareResult, len(part.Compare))}
+	for i, c := range part.Compare {
+		if len(c.Key) == 0 {
+			continue
+		}
+		if resp.Compares[i], err = x.compareKeys(c); err != nil {
+			return nil, err
+		}
+	}
+	for i := range part.Success {
+		switch _, err := x.check(&branch{ops: part.Success[i : i+1]}, nil); {
+		case Refused(err):
+			resp.Refusals = append(resp.Refusals, &kvpb.TxnRefusal{Op: uint32(i), Message: rpctypes.ErrorDesc(err)})
+		case err != nil:
+			return nil, err
+		}
+	}
+	return resp, nil
+}
+
+// RefusalError returns the error for which Prepare has refused an operation.
+func RefusalError(r *kvpb.TxnRefusal) error {
+	for _, err := range refusals {
+		if rpctypes.ErrorDesc(err) == r.Message {
+			return err
+		}
+	}
+	return errors.New(r.Message)
+}
+
+// Commit executes the operations of the outcome in env.Intent, and removes the intent. The range then has the outcome's revision, even if nothing
+// was written. The response is nil if env does not want one.
+func (p *Applier) Commit(env *Env, outcome *kvpb.TxnOutcome) (resp *pb.TxnResponse, err error) {
+	c, part, chosen := env.Intent.Prepare, &pb.TxnRequest{}, &branch{}
+	if err := decode(c.Part, part); err != nil {
+		return nil, err
+	}
+	for _, i := range outcome.Ops {
+		if int(i) >= len(part.Success) {
+			return nil, &base.Corruption{Where: "command", Cause: fmt.Errorf("operation %d of a transaction with %d", i, len(part.Success))}
+		}
+		chosen.ops = append(chosen.ops, part.Success[i])
+	}
+	env.Intent, env.NowMicros, env.Counters.Revision = nil, 0, base.Revision(outcome.Revision-1) // so that NextRevision returns the outcome's
+	if c.Detach != nil {
+		_, err = p.DeleteLeased(env, c.Detach.Id)
+	} else {
+		resp, err = p.execute(env, func(x *execution) (*pb.TxnResponse, error) { return x.execute(chosen, env.WantResponse) })
+	}
+	env.Counters.Revision = base.Revision(outcome.Revision)
+	return resp, err
+}
+
+// DeletesPrevious reports whether a put needs the previous version of a key that an earlier one of the operations deletes. Such a transaction is refused
+// with ErrGRPCKeyNotFound. Prepare cannot tell, because it does not know which operations are executed.
+func DeletesPrevious(ops []*pb.RequestOp) bool {
+	for i, op := range ops {
+		if !needsPrevious(op.GetRequestPut()) {
+			continue
+		}
+		for _, earlier := range ops[:i] {
+			if d := earlier.GetRequestDeleteRange(); d != nil && (span{d.Key, d.RangeEnd}).has(op.GetRequestPut().Key) {
+				return true
+			}
+		}
+	}
+	return false
+}

@@ -1,0 +1,40 @@
+package desc
+
+import (
+	"errors"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// A single keyspace becomes a sharded one in place (RFC 18). Its ID cannot change, because it is part of every stored key, so its descriptors record the
+// conversion.
+
+// Splits reports whether a range may split and merge. d may be nil.
+func Splits(d *metapb.RangeDescriptor) bool {
+	return d != nil && (base.KeyspaceID(d.KeyspaceId).Splits() || d.Conversion == metapb.Conversion_CONVERSION_FINISHED)
+}
+
+// Converted reports whether the conversion of a range's keyspace has started or finished. Its new revisions are times then.
+func Converted(d *metapb.RangeDescriptor) bool {
+	return d.GetConversion() != metapb.Conversion_CONVERSION_UNSPECIFIED
+}
+
+// Convert returns the descriptor at another stage of the conversion, or d if it is at that stage.
+func Convert(d *metapb.RangeDescriptor, to metapb.Conversion) (*metapb.RangeDescriptor, error) {
+	switch _, known := metapb.Conversion_name[int32(to)]; {
+	case !known:
+		return nil, errors.New("unknown stage of a conversion")
+	case !base.KeyspaceID(d.KeyspaceId).Single():
+		return nil, errors.New("it is not a single keyspace")
+	case to == d.Conversion:
+		return d, nil
+	case Splits(d):
+		return nil, errors.New("its conversion is finished, and cannot be reverted")
+	case to == metapb.Conversion_CONVERSION_FINISHED && !Converted(d):
+		return nil, errors.New("its conversion has not started")
+	}
+	next := successor(d)
+	next.Conversion = to
+	return next, nil
+}

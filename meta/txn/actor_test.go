@@ -1,0 +1,109 @@
+package txn_test
+
+import (
+	"bytes"
+	"errors"
+	"iter"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/txn"
+)
+
+// actor is a coordinator or a recovery in a coroutine. It implements txn.Executor.
+type actor struct {
+	m            *model
+	resume, stop func()
+	suspend      func(struct{}) bool
+	dead         bool
+	known        []*metapb.RangeDescriptor
+
+	command  *kvpb.Command // its effect in the reference
+	want     txn.Result    // of the reference
+	refusal  error         // of the reference, when the last range was prepared
+	executed uint64        // the last attempt that the reference has executed, plus 1
+	wrote    bool
+}
+
+func (m *model) start(command *kvpb.Command, run func(*actor)) {
+	a := &actor{m: m, command: command}
+	next, stop := iter.Pull(func(yield func(struct{}) bool) {
+		a.suspend = yield
+		run(a)
+	})
+	a.stop = func() {
+		a.dead = true
+		stop()
+	}
+	a.resume = func() {
+		if _, more := next(); !more {
+			m.actors = slices.DeleteFunc(m.actors, func(o *actor) bool { return o == a })
+		}
+	}
+	m.actors = append(m.actors, a)
+	a.resume()
+}
+
+func (m *model) crash(a *actor) {
+	m.tracef("a coordinator dies: %v", a.command)
+	a.stop()
+	a.resume()
+}
+
+var errDead = errors.New("the coordinator is dead")
+
+// NewID implements txn.Executor.
+func (a *actor) NewID() *kvpb.TxnID {
+	a.m.owners = append(a.m.owners, a)
+	return &kvpb.TxnID{Node: 1, Seq: uint64(len(a.m.owners) - 1)}
+}
+
+// Locate implements txn.Executor.
+func (a *actor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
+	return a.known[slices.IndexFunc(a.known, func(d *metapb.RangeDescriptor) bool { return len(d.End) == 0 || bytes.Compare(key, d.End) < 0 })], nil
+}
+
+// ProposeAll implements txn.Executor.
+func (a *actor) ProposeAll(all []txn.Proposal) []txn.Result {
+	results, open := make([]txn.Result, len(all)), len(all)
+	for i, p := range all {
+		results[i].Err = errDead
+		if a.dead {
+			continue
+		}
+		a.m.messages = append(a.m.messages, &message{Proposal: p, slow: a.m.oneIn(8), answer: func(r txn.Result) {
+			results[i] = r
+			if open--; open == 0 {
+				a.resume()
+			}
+		}})
+	}
+	a.suspend(struct{}{})
+	return results
+}
+
+// Post implements txn.Executor.
+func (a *actor) Post(p txn.Proposal) {
+	if !a.dead {
+		a.m.messages = append(a.m.messages, &message{Proposal: p})
+	}
+}
+
+// Pause implements txn.Executor. The actor learns the current ranges.
+func (a *actor) Pause(time.Duration) error {
+	a.known = nil
+	for _, r := range a.m.real.ranges {
+		a.known = append(a.known, r.Descriptor())
+	}
+	return a.BeginCommit()
+}
+
+// BeginCommit implements txn.Executor.
+func (a *actor) BeginCommit() error {
+	if a.dead {
+		return errDead
+	}
+	return nil
+}

@@ -1,0 +1,247 @@
+package txn
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/eval"
+)
+
+// Executor reaches the ranges of one keyspace, for one transaction.
+type Executor interface {
+	// NewID returns an ID that is unique in the cluster.
+	NewID() *kvpb.TxnID
+	// Locate returns the descriptor of the range that holds key. It may be stale, until a command was refused for that.
+	Locate(key []byte) (*metapb.RangeDescriptor, error)
+	// ProposeAll sends commands in parallel, and returns their results in order. It repeats a command only if that had no effect.
+	ProposeAll([]Proposal) []Result
+	// Post sends a command, and does not wait for it.
+	Post(Proposal)
+	// Pause waits. It returns an error if the client has gone.
+	Pause(time.Duration) error
+	// BeginCommit returns an error if the client has gone. Until it is called, the transaction certainly has no effect.
+	BeginCommit() error
+}
+
+// Proposal is a command for the range that holds Key.
+type Proposal struct {
+	Key     []byte
+	Command *kvpb.Command
+}
+
+// Result is the result of a Proposal.
+type Result struct {
+	Response proto.Message
+	Err      error
+}
+
+// Run executes a transaction that has passed eval.CheckTxn. After a *base.Ambiguous, all of it may have taken effect; after any other error, none.
+func Run(x Executor, req *pb.TxnRequest) (*pb.TxnResponse, error) {
+	p := newProgram(req)
+	if _, err := run(x, p); err != nil {
+		return nil, err
+	}
+	return p.response, nil
+}
+
+// FixRevision returns a revision at which the ranges of a request's span form one immutable snapshot, which includes all writes completed before the call.
+// Unlike the write barriers of meta/multirange, it waits for its turn among transactions.
+func FixRevision(x Executor, key, rangeEnd []byte) (int64, error) {
+	return run(x, newProgram(&pb.TxnRequest{Compare: []*pb.Compare{eval.Touch(key, rangeEnd)}}))
+}
+
+// work is what a transaction does.
+type work interface {
+	// spans returns the keys that it may access.
+	spans() []span
+	// fill adds the part for the range of c.
+	fill(c *kvpb.TxnPrepare) error
+	// decide returns the operations to execute, given the responses of all ranges.
+	decide([]*kvpb.TxnPrepareResponse) (ops []uint32, writes bool, err error)
+	// finish gets the responses of all ranges to the outcome. It returns errResponseLost if it needs one of a range that was resolved before.
+	finish(revision int64, parts []*kvpb.TxnPrepare, resolved []*kvpb.TxnResolveResponse) error
+}
+
+var (
+	// errRetry ends an attempt that had no effect, and may succeed if it is repeated.
+	errRetry        = &base.Throttled{What: "transaction over several ranges", RetryAfter: base.ThrottleRetry}
+	errResponseLost = errors.New("a range has completed it without the coordinator, so the response is lost")
+)
+
+// coordinator is the state of a transaction.
+type coordinator struct {
+	Executor
+	work
+	inOrder  bool // an attempt has met another transaction: lock one range after the other
+	patience time.Duration
+
+	parts []*kvpb.TxnPrepare // of this attempt, in key order
+	held  []*kvpb.TxnPrepare // those that may have an intent
+}
+
+// run attempts a transaction until it has an outcome, and returns its revision.
+func run(x Executor, w work) (revision int64, err error) {
+	c := &coordinator{Executor: x, work: w, patience: Patience}
+	for try := range attempts {
+		pause := time.Duration(0)
+		if try > 1 {
+			pause = min(base.RetryMin<<(try-2), base.RetryMax)
+		}
+		if err := x.Pause(pause); err != nil {
+			return 0, err
+		}
+		revision, err = c.attempt()
+		for _, p := range c.held {
+			x.Post(resolve(p.Id, p.Start, nil))
+		}
+		if c.held = nil; err != errRetry {
+			break
+		}
+	}
+	return revision, err
+}
+
+// attempt runs the protocol once. The intents that it leaves in c.held must be aborted.
+func (c *coordinator) attempt() (revision int64, err error) {
+	if err := c.plan(); err != nil {
+		return 0, err
+	}
+	prepared, err := c.prepare()
+	if err != nil {
+		return 0, err
+	}
+	ops, writes, err := c.decide(prepared)
+	if err != nil {
+		return 0, err
+	}
+	outcome := &kvpb.TxnOutcome{Ops: ops}
+	for _, p := range prepared {
+		outcome.Revision = max(outcome.Revision, p.Ceiling)
+	}
+	if writes {
+		return outcome.Revision, c.commit(outcome)
+	}
+	return outcome.Revision, c.read(outcome)
+}
+
+// prepare prepares the anchor range, and then the others. So a range that finds neither an intent nor a record in the anchor range knows that none will
+// come.
+func (c *coordinator) prepare() (prepared []*kvpb.TxnPrepareResponse, failure error) {
+	for rest := c.parts; len(rest) > 0 && failure == nil; {
+		n := len(rest)
+		if c.inOrder || len(prepared) == 0 {
+			n = 1
+		}
+		var round []Proposal
+		for _, p := range rest[:n] {
+			p.InOrder = n == 1
+			round = append(round, Proposal{p.Start, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: p}}})
+		}
+		for i, r := range c.ProposeAll(round) {
+			resp, _ := r.Response.(*kvpb.TxnPrepareResponse)
+			if resp.GetCeiling() > 0 || isAmbiguous(r.Err) {
+				c.held = append(c.held, rest[i])
+			}
+			if r.Err != nil || resp.Ceiling == 0 {
+				failure = worse(failure, r.Err)
+			}
+			prepared, c.inOrder = append(prepared, resp), c.inOrder || resp.GetBusy()
+		}
+		rest = rest[n:]
+	}
+	return prepared, failure
+}
+
+// commit decides a transaction in its anchor range, and then resolves it in the others. It waits for all, so that the client gets no smaller revision from
+// any of them later.
+func (c *coordinator) commit(outcome *kvpb.TxnOutcome) error {
+	if err := c.BeginCommit(); err != nil {
+		return err
+	}
+	anchor := c.parts[0]
+	decision := resolve(anchor.Id, anchor.Start, outcome)
+	record := decision.Command.GetTxnResolve()
+	for _, p := range c.parts[1:] {
+		record.Others = append(record.Others, p.Start)
+	}
+	r := c.ProposeAll([]Proposal{decision})[0]
+	first, _ := r.Response.(*kvpb.TxnResolveResponse)
+	switch {
+	case isAmbiguous(r.Err):
+		c.held = nil // only the anchor range knows: the others will ask it
+		return r.Err
+	case r.Err != nil:
+		return r.Err
+	case !first.Resolved:
+		return c.overtaken()
+	}
+	c.held = nil
+	others, err := complete(c, record)
+	if err == nil {
+		err = c.finish(outcome.Revision, c.parts, append([]*kvpb.TxnResolveResponse{first}, others...))
+	}
+	if err != nil {
+		return &base.Ambiguous{Cause: fmt.Errorf("transaction committed at revision %d: %v", outcome.Revision, err)}
+	}
+	return nil
+}
+
+// read resolves a transaction without writes, which needs no record. If all ranges still have their intents, they have all held them at one moment.
+func (c *coordinator) read(outcome *kvpb.TxnOutcome) (failure error) {
+	var round []Proposal
+	for _, p := range c.parts {
+		round = append(round, resolve(p.Id, p.Start, outcome))
+	}
+	var resolved []*kvpb.TxnResolveResponse
+	for _, r := range c.ProposeAll(round) {
+		if r.Err != nil {
+			failure = worse(failure, r.Err)
+			continue
+		}
+		resolved = append(resolved, r.Response.(*kvpb.TxnResolveResponse))
+	}
+	if failure != nil {
+		return failure
+	}
+	c.held = nil
+	if slices.ContainsFunc(resolved, func(r *kvpb.TxnResolveResponse) bool { return !r.Resolved }) {
+		return c.overtaken()
+	}
+	return c.finish(outcome.Revision, c.parts, resolved)
+}
+
+// overtaken ends an attempt that a range has aborted for taking too long.
+func (c *coordinator) overtaken() error {
+	c.patience = min(2*c.patience, maxPatience)
+	return errRetry
+}
+
+// worse adds the failure of a command that writes no keys to that of an attempt. A nil err is a range that has declined.
+func worse(failure, err error) error {
+	_, split := errors.AsType[*base.SeveralRanges](err)
+	switch {
+	case failure != nil && failure != errRetry:
+		return failure
+	case err == nil || split || isAmbiguous(err):
+		return errRetry
+	}
+	return err
+}
+
+func isAmbiguous(err error) bool {
+	_, ok := errors.AsType[*base.Ambiguous](err)
+	return ok
+}
+
+func resolve(id *kvpb.TxnID, key []byte, outcome *kvpb.TxnOutcome) Proposal {
+	return Proposal{key, &kvpb.Command{Body: &kvpb.Command_TxnResolve{TxnResolve: &kvpb.TxnResolve{Id: id, Key: key, Outcome: outcome}}}}
+}

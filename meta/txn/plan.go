@@ -1,0 +1,66 @@
+package txn
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+// ErrTooManyRanges is the error of a transaction whose keys lie in more than MaxRanges ranges. It had no effect.
+var ErrTooManyRanges = &base.Refused{
+	For: base.RefusedMalformed, Reason: fmt.Sprintf("the keys of the request lie in more than %d ranges", MaxRanges), Instead: "divide it into smaller ones",
+}
+
+// span is [start, end). An empty end is the end of the keyspace.
+type span struct{ start, end []byte }
+
+// plan divides the transaction into one part for each of its ranges.
+func (c *coordinator) plan() error {
+	ranges, err := cover(c, c.spans())
+	if err != nil {
+		return err
+	}
+	c.parts = nil
+	id := c.NewID()
+	for _, r := range ranges {
+		p := &kvpb.TxnPrepare{Id: id, Anchor: ranges[0].start, Start: r.start, End: r.end, PatienceMicros: c.patience.Microseconds()}
+		if err := c.fill(p); err != nil {
+			return err
+		}
+		c.parts = append(c.parts, p)
+	}
+	return nil
+}
+
+// cover returns the spans of the ranges that overlap any of the given spans, in order. They do not overlap, even if descriptors change meanwhile.
+func cover(x Executor, spans []span) (ranges []span, err error) {
+	slices.SortFunc(spans, func(a, b span) int { return bytes.Compare(a.start, b.start) })
+	var covered []byte // end of the last range
+	for _, s := range spans {
+		for key := later(s.start, covered); desc.EndAfter(s.end, key); key = covered {
+			if len(ranges) == MaxRanges {
+				return nil, ErrTooManyRanges
+			}
+			d, err := x.Locate(key)
+			if err != nil {
+				return nil, err
+			}
+			ranges = append(ranges, span{later(d.Start, covered), d.End})
+			if covered = d.End; len(covered) == 0 {
+				return ranges, nil
+			}
+		}
+	}
+	return ranges, nil
+}
+
+func later(a, b []byte) []byte {
+	if bytes.Compare(a, b) > 0 {
+		return a
+	}
+	return b
+}

@@ -1,0 +1,51 @@
+package txn
+
+import (
+	"bytes"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// Unfinished is the intent or the record of a transaction in one range. Exactly one of them is set.
+type Unfinished struct {
+	Keyspace base.KeyspaceID
+	Intent   *kvpb.TxnPrepare
+	Record   *kvpb.TxnResolve
+}
+
+// Recover does the work of a coordinator that may have failed. It may run any number of times, on any node, and beside the coordinator.
+//
+// For an intent, it aborts the transaction in the anchor range. That has no effect if the transaction has committed, and the response then has the
+// outcome. For a record, it resolves the transaction in all ranges.
+func Recover(x Executor, u Unfinished) error {
+	if u.Record != nil {
+		_, err := complete(x, u.Record)
+		return err
+	}
+	r := x.ProposeAll([]Proposal{resolve(u.Intent.Id, u.Intent.Anchor, nil)})[0]
+	if r.Err != nil || bytes.Equal(u.Intent.Start, u.Intent.Anchor) {
+		return r.Err
+	}
+	outcome := r.Response.(*kvpb.TxnResolveResponse).Recorded
+	return x.ProposeAll([]Proposal{resolve(u.Intent.Id, u.Intent.Start, outcome)})[0].Err
+}
+
+// complete resolves a committed transaction outside of its anchor range. It deletes the record once no range needs it.
+func complete(x Executor, record *kvpb.TxnResolve) (resolved []*kvpb.TxnResolveResponse, err error) {
+	if len(record.Others) == 0 {
+		return nil, nil
+	}
+	var round []Proposal
+	for _, key := range record.Others {
+		round = append(round, resolve(record.Id, key, record.Outcome))
+	}
+	for _, r := range x.ProposeAll(round) {
+		if r.Err != nil {
+			return nil, r.Err
+		}
+		resolved = append(resolved, r.Response.(*kvpb.TxnResolveResponse))
+	}
+	x.Post(Proposal{record.Key, &kvpb.Command{Body: &kvpb.Command_TxnForget{TxnForget: &kvpb.TxnForget{Id: record.Id, Key: record.Key}}}})
+	return resolved, nil
+}

@@ -1,0 +1,70 @@
+package txn
+
+import (
+	"errors"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/kv/eval"
+)
+
+// Supports reports whether a command is a transaction or a deletion: those may have keys in several ranges.
+func Supports(cmd *kvpb.Command) bool { return cmd.GetTxn() != nil || cmd.GetDeleteRange() != nil }
+
+// Exceeds reports whether a command is a transaction or a deletion with keys outside of a range.
+func Exceeds(cmd *kvpb.Command, d *metapb.RangeDescriptor) bool {
+	if len(d.Start) == 0 && len(d.End) == 0 {
+		return false
+	}
+	req := requestOf(cmd)
+	return req != nil && !eval.Within(req, d.Start, d.End)
+}
+
+// Write is Run for the command of a transaction or a deletion. It returns the response that one range would.
+func Write(x Executor, cmd *kvpb.Command) (proto.Message, error) {
+	req := requestOf(cmd)
+	if req == nil {
+		return nil, errors.New("the command is neither a transaction nor a deletion")
+	}
+	resp, err := Run(x, req)
+	switch {
+	case err != nil:
+		return nil, err
+	case cmd.GetDeleteRange() != nil:
+		return resp.Responses[0].GetResponseDeleteRange(), nil
+	}
+	return resp, nil
+}
+
+// requestOf returns a transaction or a deletion as a transaction, and nil for other commands.
+func requestOf(cmd *kvpb.Command) *pb.TxnRequest {
+	switch body := cmd.Body.(type) {
+	case *kvpb.Command_Txn:
+		if req := new(pb.TxnRequest); proto.Unmarshal(body.Txn, req) == nil {
+			return req
+		}
+	case *kvpb.Command_DeleteRange:
+		if req := new(pb.DeleteRangeRequest); proto.Unmarshal(body.DeleteRange, req) == nil {
+			return &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: req}}}}
+		}
+	}
+	return nil
+}
+
+// CheckPart returns an error unless the part of a TxnPrepare from another node can be evaluated.
+func CheckPart(c *kvpb.TxnPrepare) error {
+	part := &pb.TxnRequest{}
+	if err := proto.Unmarshal(c.Part, part); err != nil {
+		return err
+	}
+	for _, op := range part.Success {
+		if _, nested := op.Request.(*pb.RequestOp_RequestTxn); nested {
+			return errors.New("the part of a transaction contains another one")
+		}
+	}
+	return nil
+}

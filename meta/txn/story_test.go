@@ -1,0 +1,125 @@
+package txn_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/cockroachdb/datadriven"
+	"google.golang.org/protobuf/encoding/prototext"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/txn"
+)
+
+// TestStories runs the dialogues in testdata. The commands are:
+//
+//	split KEY...
+//	txn [die=N]    run the TxnRequest in the input as the server would. The coordinator dies after N commands
+//	recover KEY    recover the intent or the first record of the range that holds KEY
+//	keys           list the keys with their revisions
+//
+// The clock stands still at 1000, so that equal revisions show.
+func TestStories(t *testing.T) {
+	datadriven.Walk(t, "testdata", func(t *testing.T, path string) {
+		s := &story{k: newKeyspace(t)}
+		_, err := s.k.apply(0, &kvpb.Command{Body: &kvpb.Command_LeaseGrant{LeaseGrant: &kvpb.LeaseGrant{Id: 1, Ttl: 1}}}, true)
+		must(t, err)
+		datadriven.RunTest(t, path, s.do)
+	})
+}
+
+// story implements txn.Executor, and prints what it does.
+type story struct {
+	k    *keyspace
+	out  strings.Builder
+	ids  uint64
+	left int // commands until the coordinator dies
+}
+
+func (s *story) do(t *testing.T, d *datadriven.TestData) string {
+	s.out.Reset()
+	s.left = 100
+	switch d.Cmd {
+	case "split":
+		for _, arg := range d.CmdArgs {
+			_, err := s.k.apply(s.k.find([]byte(arg.Key)), s.k.split([]byte(arg.Key)), true)
+			fmt.Fprintf(&s.out, "%s: %v\n", arg.Key, err)
+		}
+	case "txn":
+		req := &pb.TxnRequest{}
+		must(t, prototext.Unmarshal([]byte(d.Input), req))
+		d.MaybeScanArgs(t, "die", &s.left)
+		if resp, err := txn.Run(s, txn.GuardQueue(req)); err == nil {
+			fmt.Fprintf(&s.out, "succeeded=%t at revision %d\n", resp.Succeeded, resp.Header.Revision)
+		} else if s.left >= 0 {
+			fmt.Fprintln(&s.out, err)
+		}
+	case "recover":
+		v := s.k.ranges[s.k.find([]byte(d.CmdArgs[0].Key))].View()
+		u := txn.Unfinished{Intent: v.Intent.GetPrepare()}
+		if u.Intent == nil {
+			u.Record = v.Records.Records[0]
+		}
+		must(t, txn.Recover(s, u))
+	case "keys":
+		for _, kv := range s.k.dump().Kvs {
+			resp, _ := s.k.read(&pb.RangeRequest{Key: kv.Key, Serializable: true})
+			fmt.Fprintf(&s.out, "%s=%s at %d\n", kv.Key, kv.Value, resp.Kvs[0].ModRevision)
+		}
+	default:
+		t.Fatalf("unknown command %s", d.Cmd)
+	}
+	return s.out.String()
+}
+
+func (s *story) NewID() *kvpb.TxnID {
+	s.ids++
+	return &kvpb.TxnID{Node: 1, Seq: s.ids}
+}
+
+func (s *story) Locate(key []byte) (*metapb.RangeDescriptor, error) {
+	return s.k.ranges[s.k.find(key)].Descriptor(), nil
+}
+
+func (s *story) ProposeAll(all []txn.Proposal) []txn.Result {
+	results := make([]txn.Result, len(all))
+	for i, p := range all {
+		if s.left--; s.left < 0 {
+			results[i].Err = errDead
+			continue
+		}
+		at := s.k.find(p.Key)
+		p.Command.NowMicros = 1000
+		results[i].Response, results[i].Err = s.k.apply(at, p.Command, true)
+		fmt.Fprintf(&s.out, "%s%s %s\n", map[bool]string{true: "  and "}[i > 0], s.k.ranges[at].ID(), describe(p.Command, results[i]))
+	}
+	return results
+}
+
+func describe(cmd *kvpb.Command, r txn.Result) string {
+	switch resp := r.Response.(type) {
+	case *kvpb.TxnPrepareResponse:
+		return fmt.Sprintf("prepare: ceiling %d", resp.Ceiling)
+	case *kvpb.TxnResolveResponse:
+		what := "abort"
+		if c := cmd.GetTxnResolve(); c.Outcome != nil {
+			what = fmt.Sprintf("commit %v at %d", c.Outcome.Ops, c.Outcome.Revision)
+			if c.Others != nil {
+				what += ", with a record"
+			}
+		}
+		return fmt.Sprintf("%s: resolved=%t recorded=%t", what, resp.Resolved, resp.Recorded != nil)
+	case *kvpb.TxnForgetResponse:
+		return "forget"
+	}
+	return r.Err.Error()
+}
+
+func (s *story) Post(p txn.Proposal)       { s.ProposeAll([]txn.Proposal{p}) }
+func (s *story) Pause(time.Duration) error { return nil }
+func (s *story) BeginCommit() error        { return nil }

@@ -1,0 +1,54 @@
+package lease_test
+
+import (
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/node/lease"
+)
+
+// With transactions, the keys of a lease are deleted at one revision, wherever they lie.
+func TestLeaseEndsAtOneRevision(t *testing.T) {
+	for name, keys := range map[string][]string{
+		"in one other range": {"2a", "2b"}, "in two ranges of one span": {"2a", "3a"}, "also in the anchor range": {"1a", "2a"}, "in all ranges": {"0a", "1a", "2a", "3a"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := newCluster(t, 3, 4)
+			c.AllowTxns()
+			id, puts := anchoredIn(1, 7), &pb.TxnRequest{}
+			c.grant(id, 60)
+			for _, key := range keys {
+				puts.Success = append(puts.Success, putOp(key, id))
+			}
+			must(t, c.txn(3, keys[0], puts))
+			_, err := c.leases[2].Revoke(c.Context(), sharded, id)
+			must(t, err)
+			revisions := map[int64]bool{}
+			for _, key := range keys {
+				page, err := c.Nodes[1].Changes(c.Context(), &rangepb.ChangesRequest{KeyspaceId: uint64(sharded), Start: []byte(key), End: []byte(key + "\x00"), From: 1})
+				must(t, err)
+				if len(page.Events) != 2 {
+					t.Fatalf("%s has %d events, want a put and a deletion", key, len(page.Events))
+				}
+				revisions[revisionOf(t, page.Events[1])] = true
+				if err := c.put(3, key, id); !lease.NotFound(err) {
+					t.Errorf("put of %s with the revoked lease = %v, want lease not found", key, err)
+				}
+			}
+			if len(revisions) != 1 {
+				t.Errorf("revisions of the deletions = %v, want one", revisions)
+			}
+		})
+	}
+}
+
+func revisionOf(t *testing.T, event []byte) int64 {
+	ev := &mvccpb.Event{}
+	must(t, proto.Unmarshal(event, ev))
+	return ev.Kv.ModRevision
+}

@@ -1,0 +1,147 @@
+package router
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/txn"
+	"github.com/cairndb/cairn/node/tracing"
+)
+
+// Transactions over several ranges. meta/txn contains the protocol. This file sends its commands, and recovers transactions whose coordinator has failed.
+
+// AllowsTxns reports whether the cluster version allows transactions over several ranges.
+func (r *Router) AllowsTxns() bool { return r.store.AllowsTxns() }
+
+// Detach deletes all keys of an ending lease at one revision, which it returns. It requires AllowsTxns.
+func (r *Router) Detach(ctx context.Context, ks base.KeyspaceID, lease *kvpb.LeaseRecord) (revision int64, err error) {
+	return coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) { return txn.Detach(x, lease) })
+}
+
+// exceeds reports whether a command must run as a transaction over several ranges, judging by the range of its first key, which may be nil.
+func (r *Router) exceeds(cmd *kvpb.Command, first *metapb.RangeDescriptor) bool {
+	return txn.Supports(cmd) && base.KeyspaceID(first.GetKeyspaceId()) >= base.KeyspaceDefault && r.AllowsTxns() && txn.Exceeds(cmd, first)
+}
+
+// needsCoordinator reports whether a transaction that one range has refused must run as a transaction over several.
+func (r *Router) needsCoordinator(ctx context.Context, ks base.KeyspaceID, refusal error) bool {
+	if refusal == nil || ks < base.KeyspaceDefault || !r.AllowsTxns() {
+		return false
+	}
+	_, several := errors.AsType[*base.SeveralRanges](refusal)
+	return several || r.mayBeBehind(ctx, ks, refusal)
+}
+
+// coordinate runs a transaction on a goroutine that outlives ctx, so that a client that goes away leaves no locks behind.
+func coordinate[T any](ctx context.Context, r *Router, ks base.KeyspaceID, run func(txn.Executor) (T, error)) (none T, err error) {
+	ctx, span := tracing.Start(ctx, "router.transaction")
+	defer func() { span.End(err) }()
+	x := &txnExecutor{r: r, ks: ks, client: ctx}
+	var result T
+	ended := make(chan error, 1)
+	started := r.start(func() {
+		var err error
+		result, err = run(x)
+		ended <- err
+	})
+	if !started {
+		return none, base.ErrStopped
+	}
+	select {
+	case err := <-ended:
+		return result, err
+	case <-ctx.Done():
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	if x.committing {
+		return none, &base.Ambiguous{Cause: ctx.Err()}
+	}
+	return none, ctx.Err()
+}
+
+// txnExecutor implements txn.Executor.
+type txnExecutor struct {
+	r      *Router
+	ks     base.KeyspaceID
+	client context.Context
+
+	mu         sync.Mutex
+	committing bool
+}
+
+// NewID implements txn.Executor.
+func (x *txnExecutor) NewID() *kvpb.TxnID {
+	return &kvpb.TxnID{Node: uint64(x.r.cfg.Node), Seq: x.r.nextID.Add(1)}
+}
+
+// Locate implements txn.Executor.
+func (x *txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
+	to, err := x.r.next(x.client, newRequest(x.ks, key))
+	return to.desc, err
+}
+
+// ProposeAll implements txn.Executor.
+func (x *txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
+	ctx, cancel := context.WithTimeout(x.r.ctx, base.RequestTimeout)
+	defer cancel()
+	results := make([]txn.Result, len(all))
+	propose := func(i int) { results[i].Response, results[i].Err = x.r.Write(ctx, x.ks, all[i].Key, all[i].Command) }
+	var wg sync.WaitGroup
+	for i := range all[1:] {
+		wg.Go(func() { propose(i + 1) })
+	}
+	propose(0)
+	wg.Wait()
+	return results
+}
+
+// Post implements txn.Executor. Recovery makes up for a command that fails.
+func (x *txnExecutor) Post(p txn.Proposal) {
+	x.r.start(func() { x.ProposeAll([]txn.Proposal{p}) })
+}
+
+// Pause implements txn.Executor.
+func (x *txnExecutor) Pause(d time.Duration) error {
+	if x.r.pause(x.client, d, nil); x.r.ctx.Err() != nil {
+		return base.ErrStopped
+	}
+	return x.client.Err()
+}
+
+// BeginCommit implements txn.Executor.
+func (x *txnExecutor) BeginCommit() error {
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	err := x.client.Err()
+	x.committing = x.committing || err == nil
+	return err
+}
+
+// recoverTxns finishes the overdue transactions of the ranges led here, until the router stops. It sleeps while the store has no unfinished ones.
+func (r *Router) recoverTxns() {
+	start := func(u txn.Unfinished, done func()) {
+		r.start(func() {
+			defer done()
+			if err := txn.Recover(&txnExecutor{r: r, ks: u.Keyspace, client: r.ctx}, u); err != nil {
+				r.cfg.Logger.Debug("cannot recover a transaction; trying again", "keyspace", u.Keyspace, "error", err)
+			}
+		})
+	}
+	for r.ctx.Err() == nil {
+		if r.store.RecoverTxns(start) {
+			r.pause(r.ctx, txn.RecoveryInterval, nil)
+			continue
+		}
+		select {
+		case <-r.store.TxnsAppeared():
+			r.pause(r.ctx, txn.RecoveryInterval, nil)
+		case <-r.ctx.Done():
+		}
+	}
+}
