@@ -1,5 +1,5 @@
 // Command ranges measures the effect of many ranges in a keyspace: puts and gets with 1 to 1,000 ranges, the latency during a split, consistent reads
-// of several ranges, and scans compared with etcd.
+// and transactions over several ranges, and scans compared with etcd.
 package main
 
 import (
@@ -28,6 +28,7 @@ var parts = []struct {
 	{"gets", func(s *Suite, ctx context.Context) error { return s.throughput(ctx, "get") }},
 	{"split", (*Suite).splitLatency},
 	{"snapshot", (*Suite).snapshots},
+	{"txns", (*Suite).txns},
 	{"scan", (*Suite).scan},
 	{"big", (*Suite).big},
 	{"delete", (*Suite).deleteInOneRequest},
@@ -43,7 +44,7 @@ type options struct {
 func main() {
 	s := &Suite{Out: os.Stdout}
 	var o options
-	flag.StringVar(&o.parts, "parts", "puts,gets,split,snapshot,scan", "comma-separated `list` of parts to run; also: big, delete, moves")
+	flag.StringVar(&o.parts, "parts", "puts,gets,split,snapshot,txns,scan", "comma-separated `list` of parts to run; also: big, delete, moves")
 	flag.StringVar(&o.ranges, "ranges", "1,10,100,1000", "comma-separated `list` of numbers of ranges for puts and gets")
 	flag.Float64Var(&o.seconds, "seconds", 5, "duration of a block in seconds")
 	flag.BoolVar(&o.quick, "quick", false, "run a rough comparison in less than two minutes")
