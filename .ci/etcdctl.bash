@@ -9,7 +9,7 @@ start_demo() {
 	exec {demo}< <(exec bin/cairn demo --listen-keyspace shards)
 	demo_pid=$!
 	addresses=()
-	while read -r -t 60 -u "$demo" line && [ "$line" != "Show its state:" ]; do # printed when the cluster is ready
+	while read -r -t 60 -u "$demo" line && [[ $line != "Show its state"* ]]; do # printed when the cluster is ready
 		[[ $line =~ ^127\.0\.0\.1:[0-9]+$ ]] && addresses+=("$line")
 	done
 	[ "${#addresses[@]}" = 6 ] || { echo "cairn demo printed ${#addresses[@]} addresses, want 6" >&2; exit 1; }

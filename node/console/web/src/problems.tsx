@@ -70,7 +70,7 @@ export function outlook(nodes: Node[]) {
   if (copies === 0) return 'No copy is left there. Start it again, or remove it for good with cairn node rm.'
   const waiting = holdOf(nodes[0])
   if (waiting) return `Nothing is rebuilt before ${clock(waiting.until!)}, because of operation ${waiting.id}.`
-  if (nodes[0].state === 'failed') return `Cairn rebuilds its copies on other nodes where it can; ${number(copies)} ${isOrAre(copies)} left.`
+  if (nodes[0].state === 'failed') return `Cairn rebuilds its copies on other nodes where it can; ${number(copies)} ${isOrAre(copies)} still to be rebuilt.`
   return failsAt > moment() ? `Unless it is back by ${clock(failsAt)}, Cairn rebuilds its ${count(copies, 'copy', 'copies')} on other nodes.` : ''
 }
 

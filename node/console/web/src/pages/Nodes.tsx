@@ -16,11 +16,11 @@ export function Nodes() {
   const nodes = rows.flatMap(row => row.nodes)
   const down = nodes.filter(n => n.down)
   const sick = nodes.filter(n => !n.down && (n.slow || n.problem))
-  const cut = brokenLinks().length
+  const cut = [...new Set(brokenLinks().flat())]
   const findings = [
     down.length > 0 && `${nodeList(ids(down))} ${isOrAre(down.length)} not heard.`,
     sick.length > 0 && `${nodeList(ids(sick))} ${isOrAre(sick.length)} ${sick.every(n => n.slow) ? 'slow' : 'not well'}.`,
-    cut > 0 && `The network ${verb('is')} cut between some.`,
+    cut.length > 0 && `The network ${verb('is')} cut between ${nodeList(cut)}.`,
   ].filter(Boolean)
   const well = nodes.length - down.length - sick.length
   const summary = well < nodes.length ? `${number(well)} of ${count(nodes.length, 'node')}` : well === 1 ? 'The one node' : `All ${count(well, 'node')}`
