@@ -58,12 +58,20 @@ func TestLargeValuesAndSlowDisk(t *testing.T) {
 	setDisk(nil)
 	small.end()
 	for _, p := range c.procs {
-		c.eventually(time.Minute, func() error { _, err := c.client(p.addr).Get(ctx, "small"); return err })
-		small.verify(c, p.addr)
 		peak := p.peakMemory()
 		if t.Logf("%s: peak of %d MiB", p.name, peak>>20); peak > memoryLimit {
 			t.Errorf("%s used %d MiB, want at most %d", p.name, peak>>20, memoryLimit>>20)
 		}
+		p.kill()
+	}
+	for _, p := range c.procs { // their logs have passed through many reused segments
+		p.start()
+	}
+	c.waitReplicated(3)
+	for _, p := range c.procs {
+		through := c.client(p.addr)
+		c.eventually(2*time.Minute, func() error { _, err := through.Get(ctx, "small"); return err }) // the slow node may need a snapshot
+		small.verify(c, p.addr)
 	}
 }
 
