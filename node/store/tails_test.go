@@ -26,6 +26,8 @@ type logWorld struct {
 	w       *worker
 	term    uint64
 	logs    [3]modelLog
+
+	segmentBytes int
 }
 
 type modelLog struct {
@@ -39,7 +41,7 @@ func (m *modelLog) last() uint64 { return m.truncated + uint64(len(m.terms)) }
 
 func (x *logWorld) start() {
 	s, err := New(Config{
-		Engine: x.eng, Node: 1, Incarnation: 1, Loops: 1, Seed: x.rand.Uint64(), SegmentBytes: 80, ClusterVersion: x.version,
+		Engine: x.eng, Node: 1, Incarnation: 1, Loops: 1, Seed: x.rand.Uint64(), SegmentBytes: x.segmentBytes, ClusterVersion: x.version,
 		OnFatal: func(err error) { x.t.Error(err) },
 	})
 	must(x.t, err)
@@ -150,7 +152,7 @@ func (x *logWorld) crash() {
 // The engine and the segments lose their unsynced writes independently, and the logs move from the one to the other and back.
 func TestLogsSurviveCrashes(t *testing.T) {
 	for seed := range uint64(150) {
-		x := &logWorld{t: t, rand: base.NewRand(seed), eng: engine.NewMem(), term: apply.InitialTerm}
+		x := &logWorld{t: t, rand: base.NewRand(seed), eng: engine.NewMem(), term: apply.InitialTerm, segmentBytes: 80}
 		x.start()
 		for id := range base.RangeID(3) {
 			x.replace(id)
@@ -190,6 +192,25 @@ func (x *logWorld) step() {
 	default:
 		x.pass()
 	}
+}
+
+// A split is applied without a sync. If the replica knew the leader's term before, its first entries come without a HardState.
+func TestFirstEntriesWaitForTheSplit(t *testing.T) {
+	x := &logWorld{t: t, rand: base.NewRand(1), eng: engine.NewMem(), version: base.VersionLogFormats, term: apply.InitialTerm, segmentBytes: 4096}
+	x.start()
+	x.replace(0)
+	x.append(0, false) // creates the segment, which syncs the engine
+	x.sync()
+	b := x.eng.NewBatch()
+	must(t, writeReplica(b, 7, 1, apply.InitialIndex, apply.InitialTerm))
+	must(t, b.CommitNoSync())
+	first := &raftpb.Entry{Index: new(uint64(apply.InitialIndex + 1)), Term: new(uint64(apply.InitialTerm))}
+	must(t, x.w.append(1, []raftgroup.Append{{Range: 7, OldLast: apply.InitialIndex, Entries: []*raftpb.Entry{first}}}))
+	x.sync()
+	x.h.Stop()
+	tails, err := ReadTails(x.eng.Crash(0))
+	must(t, err)
+	must(t, tails.Close())
 }
 
 // A replica whose applied index was lost must not campaign in a configuration that is two changes old.
