@@ -102,8 +102,9 @@ func StartConfig(t testing.TB, cfg Config) *Cluster {
 		t.Fatal(err)
 	}
 	c := &Cluster{t: t}
-	t.Cleanup(c.stopAll) // registered first, so that a failure below releases everything
-	c.configure(&cfg)
+	dir := t.TempDir()   // cleanups run in reverse order, and the nodes must stop before it is removed
+	t.Cleanup(c.stopAll) // before they start, so that a failure below releases everything
+	c.configure(&cfg, dir)
 	for _, m := range c.nodes {
 		if err := m.start(); err != nil {
 			t.Fatal(err)
@@ -125,9 +126,8 @@ func StartConfig(t testing.TB, cfg Config) *Cluster {
 }
 
 // configure opens the listeners of all nodes before it configures any of them, because each node needs all addresses.
-func (c *Cluster) configure(cfg *Config) {
+func (c *Cluster) configure(cfg *Config, dir string) {
 	c.t.Helper()
-	dir := c.t.TempDir()
 	var addrs []string
 	var security trust.Options
 	if cfg.Secure {
