@@ -14,6 +14,8 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/cairndb/cairn/api/clusterpb"
 )
 
 // probeTimeout is a kubelet's default time-out for a probe.
@@ -118,8 +120,14 @@ func TestIsolatedNodeFailsNoRequest(t *testing.T) {
 
 			nw.isolate(isolated)
 			defer nw.heal(isolated)
+			admin := clusterpb.NewClusterClient(dialRaw(t, isolated.addr))
 			eventually(t, 15*time.Second, func() error {
 				probes(t, isolated)
+				// An idle node can lose its leader before its own support expires, and forwards writes until then.
+				own, err := admin.NodeStatus(t.Context(), &clusterpb.NodeStatusRequest{})
+				if err != nil || slices.ContainsFunc(own.Supports, func(s *clusterpb.SupportEntry) bool { return s.LeftMicros > 0 }) {
+					return fmt.Errorf("the node does not know of the cut yet: supports %v, error %v", own.GetSupports(), err)
+				}
 				if code, said, _ := probe(isolated, "/readyz"); code != http.StatusServiceUnavailable {
 					return fmt.Errorf("readyz of the isolated node: %d %s", code, said)
 				}
