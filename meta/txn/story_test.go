@@ -33,6 +33,19 @@ func TestStories(t *testing.T) {
 	})
 }
 
+// The ranges of two parts have merged. The anchor's intent is aborted, and then the other part prepares in its place. That must not revive the transaction.
+func TestCommitNeedsIntentOfItsOwnPart(t *testing.T) {
+	k, id, anchor := newKeyspace(t), &kvpb.TxnID{Node: 1, Seq: 1}, []byte("a")
+	_, err := k.apply(0, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: &kvpb.TxnPrepare{Id: id, Anchor: anchor, Start: []byte("c")}}}, true)
+	must(t, err)
+	commit := &kvpb.TxnResolve{Id: id, Key: anchor, Outcome: &kvpb.TxnOutcome{Revision: k.ranges[0].View().Intent.Ceiling}, Others: [][]byte{[]byte("c")}}
+	resp, err := k.apply(0, &kvpb.Command{Body: &kvpb.Command_TxnResolve{TxnResolve: commit}}, true)
+	must(t, err)
+	if resp.(*kvpb.TxnResolveResponse).Resolved {
+		t.Errorf("the transaction has committed without the intent of its anchor: %s", k)
+	}
+}
+
 // story implements txn.Executor, and prints what it does.
 type story struct {
 	k    *keyspace

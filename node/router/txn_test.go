@@ -245,6 +245,30 @@ func TestOnlyLockedKeysWait(t *testing.T) {
 	wg.Wait()
 }
 
+// A transaction has committed in its anchor range. A read of other ranges must have it too, although none of them has reached its revision.
+func TestReadOverRangesWaitsForIntent(t *testing.T) {
+	c, n := newTxnCluster(t)
+	id, anchor, other := &kvpb.TxnID{Node: 9, Seq: 1}, []byte("0"), []byte("1")
+	outcome := &kvpb.TxnOutcome{Ops: []uint32{0}}
+	for _, p := range []*kvpb.TxnPrepare{
+		{Start: anchor, End: other, Part: routertest.Encode(putAll("x", "0a")), PatienceMicros: time.Hour.Microseconds()},
+		{Start: other, End: []byte("2"), Part: routertest.Encode(putAll("x", "1a")), PatienceMicros: time.Hour.Microseconds()},
+	} {
+		p.Id, p.Anchor = id, anchor
+		m, err := n.Write(c.Context(), sharded, p.Start, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: p}})
+		must(t, err)
+		outcome.Revision = max(outcome.Revision, m.(*kvpb.TxnPrepareResponse).Ceiling)
+	}
+	_, err := n.Write(c.Context(), sharded, anchor, &kvpb.Command{Body: &kvpb.Command_TxnResolve{TxnResolve: &kvpb.TxnResolve{
+		Id: id, Key: anchor, Outcome: outcome, Others: [][]byte{other},
+	}}})
+	must(t, err)
+	resp, err := n.Range(c.Context(), sharded, &pb.RangeRequest{Key: other, RangeEnd: []byte("3")}) // until the record is recovered
+	if err != nil || len(resp.Kvs) != 1 {
+		t.Errorf("Range() = %v, %v; want the transaction's key", resp, err)
+	}
+}
+
 // commandsOf returns the commands that a message proposes.
 func commandsOf(m routertest.Message) (cmds []*kvpb.Command) {
 	for _, q := range m.Requests {
