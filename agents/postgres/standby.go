@@ -18,6 +18,7 @@ type standby struct {
 	local, leader session
 	started       time.Time
 
+	receiver   int       // process ID of the WAL receiver at the last sample
 	source     source    // as of the last step that did not find the copy streaming
 	stuckSince time.Time // since when the leader is ready, and the attached copy does not stream
 	replayed   uint64    // as of the last sample
@@ -154,20 +155,24 @@ func (s *standby) sample(ctx context.Context) bool {
 		Streaming                bool
 		Timeline                 shard.Epoch
 		Flushed, Replayed, Heard uint64
+		Receiver                 int
 	}
 	conn, err := s.local.get(ctx)
 	if err == nil {
 		err = conn.QueryRow(ctx, `
 			select coalesce(status = 'streaming' and slot_name = $1, false), coalesce(received_tli, 0), coalesce(flushed_lsn - '0/0', 0)::int8,
-			       coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::int8, coalesce(latest_end_lsn - '0/0', 0)::int8
-			from (select) one left join pg_stat_wal_receiver on true`, slotName(s.copy.Replica)).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard)
+			       coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::int8, coalesce(latest_end_lsn - '0/0', 0)::int8, coalesce(pid, 0)
+			from (select) one left join pg_stat_wal_receiver on true`, slotName(s.copy.Replica)).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard, &r.Receiver)
 	}
 	if err != nil || r.Replayed != s.replayed {
 		s.replayed, s.replayedAt = r.Replayed, time.Now()
 	}
 	streaming := err == nil && r.Streaming && r.Timeline == s.source.Timeline
+	// A receiver says "streaming" as soon as it is connected, also if the leader is about to refuse it. It must have got a message, or have lasted.
+	accepted := r.Heard > 0 || r.Receiver == s.receiver
+	s.receiver = r.Receiver
 	s.observe(func(o *observation) {
-		o.activity, o.streaming = "connecting", streaming && s.state.Load().Phase == whole
+		o.activity, o.streaming = "connecting", streaming && accepted && s.state.Load().Phase == whole
 		if streaming {
 			o.healthyAt, o.starts = time.Now(), 0
 			o.lag = max(0, int64(r.Heard-r.Replayed))
