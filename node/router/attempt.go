@@ -158,7 +158,7 @@ func (a *readAttempt) Poll() (proto.Message, bool) {
 	return a.out, a.ok
 }
 
-// Wait implements Attempt. A read that has failed starts anew, which also finds the right error.
+// Wait implements Attempt. A failed read starts over, which also finds the right error.
 func (a *readAttempt) Wait(ctx context.Context) (proto.Message, error) {
 	if a.caughtUp != nil {
 		select {
