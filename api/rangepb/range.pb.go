@@ -96,6 +96,7 @@ const (
 	RequestKind_REQUEST_KIND_PAGE           RequestKind = 12 // body: PageRequest, linearizable; response: etcdserverpb.RangeResponse
 	RequestKind_REQUEST_KIND_CHANGES        RequestKind = 18 // body: ChangesRequest
 	RequestKind_REQUEST_KIND_PING           RequestKind = 21 // no body; the response shows that the node is alive
+	RequestKind_REQUEST_KIND_TXN_ACTIVE     RequestKind = 22 // body: cairn.kv.v1.TxnID; response: google.protobuf.BoolValue, whether its coordinator makes progress
 )
 
 // Enum value maps for RequestKind.
@@ -111,6 +112,7 @@ var (
 		12: "REQUEST_KIND_PAGE",
 		18: "REQUEST_KIND_CHANGES",
 		21: "REQUEST_KIND_PING",
+		22: "REQUEST_KIND_TXN_ACTIVE",
 	}
 	RequestKind_value = map[string]int32{
 		"REQUEST_KIND_UNSPECIFIED":    0,
@@ -123,6 +125,7 @@ var (
 		"REQUEST_KIND_PAGE":           12,
 		"REQUEST_KIND_CHANGES":        18,
 		"REQUEST_KIND_PING":           21,
+		"REQUEST_KIND_TXN_ACTIVE":     22,
 	}
 )
 
@@ -3670,7 +3673,7 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x18FORTIFICATION_KIND_GRANT\x10\x02\x12\x1e\n" +
 	"\x1aFORTIFICATION_KIND_RELEASE\x10\x03\x12\x1c\n" +
 	"\x18FORTIFICATION_KIND_QUERY\x10\x04\x12\"\n" +
-	"\x1eFORTIFICATION_KIND_RELEASE_ACK\x10\x05*\x9c\x02\n" +
+	"\x1eFORTIFICATION_KIND_RELEASE_ACK\x10\x05*\xb9\x02\n" +
 	"\vRequestKind\x12\x1c\n" +
 	"\x18REQUEST_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14REQUEST_KIND_PROPOSE\x10\x01\x12\x15\n" +
@@ -3681,7 +3684,8 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x1bREQUEST_KIND_UNBLOCK_WRITES\x10\b\x12\x15\n" +
 	"\x11REQUEST_KIND_PAGE\x10\f\x12\x18\n" +
 	"\x14REQUEST_KIND_CHANGES\x10\x12\x12\x15\n" +
-	"\x11REQUEST_KIND_PING\x10\x15*\xcb\x01\n" +
+	"\x11REQUEST_KIND_PING\x10\x15\x12\x1b\n" +
+	"\x17REQUEST_KIND_TXN_ACTIVE\x10\x16*\xcb\x01\n" +
 	"\tErrorCode\x12\x1a\n" +
 	"\x16ERROR_CODE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15ERROR_CODE_NOT_LEADER\x10\x01\x12\x1a\n" +

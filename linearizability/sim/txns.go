@@ -150,7 +150,8 @@ func (g *gateway) awaitingLocks(id base.RangeID, c *call, deadline base.Instant,
 	}
 }
 
-// scheduleRecovery looks for overdue transactions while the store has unfinished ones, like the router.
+// scheduleRecovery looks for overdue transactions while the store has unfinished ones, like the router. It never asks their coordinators, so
+// recovery overtakes living ones more often.
 func (g *gateway) scheduleRecovery() {
 	if !g.recovering && len(g.p.store.TxnsAppeared()) > 0 {
 		<-g.p.store.TxnsAppeared()
@@ -165,6 +166,7 @@ func (g *gateway) recoverTxns() {
 			g.p.n.w.count("records recovered")
 		} else {
 			g.p.n.w.count("intents recovered")
+			g.p.store.DismissTxns(base.NodeID(u.Intent.Id.Node))
 		}
 		g.startCoroutine(u.Keyspace, nil, "recoveries of transactions", func(co *coroutine) func() {
 			_ = txn.Recover(txnExecutor{co}, u) // after an error it is still overdue

@@ -19,9 +19,9 @@ import (
 // Locked reports that a command or read must wait until a range has resolved its intent. It had no effect. The store waits, and tries again. It passes
 // the error on only if that takes long, and then it counts as a *base.Throttled.
 type Locked struct {
-	Range base.RangeID
-	By    *kvpb.TxnID
-	Queue bool // the command is a TxnPrepare that waits for its turn: only one of these can succeed the intent
+	Range  base.RangeID
+	By     *kvpb.TxnID
+	Queued *kvpb.TxnID // set if the command is a TxnPrepare that waits for its turn: only one of these can succeed the intent
 }
 
 func (e *Locked) Error() string { return e.Unwrap().Error() }
@@ -54,7 +54,7 @@ func (p *pass) prepare(c *kvpb.TxnPrepare, cmd *kvpb.Command, mine bool) (cmdRes
 	case proto.Equal(holder.Id, c.Id): // the ranges of two parts have merged
 		return cmdResult{response: &kvpb.TxnPrepareResponse{}}, nil
 	case c.InOrder:
-		return refused(&Locked{Range: p.id, By: holder.Id, Queue: true})
+		return refused(&Locked{Range: p.id, By: holder.Id, Queued: c.Id})
 	case bytes.Equal(holder.Anchor, c.Anchor): // the holder has left its anchor range to this transaction, so it is decided and waits for nothing
 		return refused(p.locked())
 	}

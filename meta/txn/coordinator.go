@@ -3,6 +3,7 @@ package txn
 import (
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -47,16 +48,16 @@ type Result struct {
 // Run executes a transaction that has passed eval.CheckTxn. After a *base.Ambiguous, all of it may have taken effect; after any other error, none.
 func Run(x Executor, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 	p := newProgram(req)
-	if _, err := run(x, p); err != nil {
+	if _, err := run(x, p, MaxRanges); err != nil {
 		return nil, err
 	}
 	return p.response, nil
 }
 
 // FixRevision returns a revision at which the ranges of a request's span form one immutable snapshot, which includes all writes completed before the call.
-// Unlike the write barriers of meta/multirange, it waits for its turn among transactions.
+// Unlike the write barriers of meta/multirange, it waits for its turn among transactions. Like them, it takes any number of ranges.
 func FixRevision(x Executor, key, rangeEnd []byte) (int64, error) {
-	return run(x, newProgram(&pb.TxnRequest{Compare: []*pb.Compare{eval.Touch(key, rangeEnd)}}))
+	return run(x, newProgram(&pb.TxnRequest{Compare: []*pb.Compare{eval.Touch(key, rangeEnd)}}), math.MaxInt)
 }
 
 // work is what a transaction does.
@@ -81,16 +82,17 @@ var (
 type coordinator struct {
 	Executor
 	work
-	inOrder  bool // an attempt has met another transaction: lock one range after the other
-	patience time.Duration
+	maxRanges int
+	inOrder   bool // an attempt has met another transaction: lock one range after the other
+	patience  time.Duration
 
 	parts []*kvpb.TxnPrepare // of this attempt, in key order
 	held  []*kvpb.TxnPrepare // those that may have an intent
 }
 
 // run attempts a transaction until it has an outcome, and returns its revision.
-func run(x Executor, w work) (revision int64, err error) {
-	c := &coordinator{Executor: x, work: w, patience: Patience}
+func run(x Executor, w work, maxRanges int) (revision int64, err error) {
+	c := &coordinator{Executor: x, work: w, maxRanges: maxRanges, patience: Patience}
 	for try := range attempts {
 		pause := time.Duration(0)
 		if try > 1 {
@@ -156,7 +158,9 @@ func (c *coordinator) prepare() (prepared []*kvpb.TxnPrepareResponse, failure er
 			}
 			prepared, c.inOrder = append(prepared, resp), c.inOrder || resp.GetBusy()
 		}
-		rest = rest[n:]
+		if rest = rest[n:]; failure == nil && c.inOrder {
+			failure = c.Pause(0) // the client may have gone while this one waited
+		}
 	}
 	return prepared, failure
 }

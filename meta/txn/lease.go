@@ -15,7 +15,7 @@ import (
 
 // Detach deletes all keys of an ending lease at one revision, which it returns, and detaches the lease from all ranges.
 func Detach(x Executor, lease *kvpb.LeaseRecord) (revision int64, err error) {
-	return run(x, &detachment{lease})
+	return run(x, &detachment{lease}, MaxRanges)
 }
 
 // detachment is the work of Detach.

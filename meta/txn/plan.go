@@ -15,21 +15,30 @@ var ErrTooManyRanges = &base.Refused{
 	For: base.RefusedMalformed, Reason: fmt.Sprintf("the keys of the request lie in more than %d ranges", MaxRanges), Instead: "divide it into smaller ones",
 }
 
+// ErrTooLarge is the error of a transaction whose parts are too large together. It had no effect.
+var ErrTooLarge = &base.Refused{
+	For: base.RefusedMalformed, Instead: "divide it into smaller ones",
+	Reason: fmt.Sprintf("the request has more than %d MiB, because each of its ranges gets a copy of the operations that span it", maxPartsBytes>>20),
+}
+
 // span is [start, end). An empty end is the end of the keyspace.
 type span struct{ start, end []byte }
 
 // plan divides the transaction into one part for each of its ranges.
 func (c *coordinator) plan() error {
-	ranges, err := cover(c, c.spans())
+	ranges, err := cover(c, c.spans(), c.maxRanges)
 	if err != nil {
 		return err
 	}
 	c.parts = nil
-	id := c.NewID()
+	id, size := c.NewID(), 0
 	for _, r := range ranges {
 		p := &kvpb.TxnPrepare{Id: id, Anchor: ranges[0].start, Start: r.start, End: r.end, PatienceMicros: c.patience.Microseconds()}
 		if err := c.fill(p); err != nil {
 			return err
+		}
+		if size += len(p.Part); size > maxPartsBytes {
+			return ErrTooLarge
 		}
 		c.parts = append(c.parts, p)
 	}
@@ -37,12 +46,12 @@ func (c *coordinator) plan() error {
 }
 
 // cover returns the spans of the ranges that overlap any of the given spans, in order. They do not overlap, even if descriptors change meanwhile.
-func cover(x Executor, spans []span) (ranges []span, err error) {
+func cover(x Executor, spans []span, maxRanges int) (ranges []span, err error) {
 	slices.SortFunc(spans, func(a, b span) int { return bytes.Compare(a.start, b.start) })
 	var covered []byte // end of the last range
 	for _, s := range spans {
 		for key := later(s.start, covered); desc.EndAfter(s.end, key); key = covered {
-			if len(ranges) == MaxRanges {
+			if len(ranges) == maxRanges {
 				return nil, ErrTooManyRanges
 			}
 			d, err := x.Locate(key)

@@ -1,7 +1,9 @@
 package txn_test
 
 import (
+	"errors"
 	"fmt"
+	"math"
 	"strings"
 	"testing"
 	"time"
@@ -43,6 +45,31 @@ func TestCommitNeedsIntentOfItsOwnPart(t *testing.T) {
 	must(t, err)
 	if resp.(*kvpb.TxnResolveResponse).Resolved {
 		t.Errorf("the transaction has committed without the intent of its anchor: %s", k)
+	}
+}
+
+// newWideStory returns a story whose keyspace has one range more than a transaction may have.
+func newWideStory(t *testing.T) *story {
+	s := &story{k: newKeyspace(t), left: math.MaxInt}
+	for i := txn.MaxRanges; i > 0; i-- {
+		_, err := s.k.apply(0, s.k.split(fmt.Appendf(nil, "%04d", i)), true)
+		must(t, err)
+	}
+	return s
+}
+
+// Snapshots and reads of a whole keyspace need FixRevision whenever they meet a transaction.
+func TestFixRevisionTakesAnyNumberOfRanges(t *testing.T) {
+	if _, err := txn.FixRevision(newWideStory(t), []byte{0}, []byte{0}); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestLargeComparisonOverManyRangesIsRefused(t *testing.T) {
+	s := newWideStory(t)
+	large := &pb.Compare{Key: []byte("0001"), RangeEnd: []byte("0100"), Target: pb.Compare_VALUE, TargetUnion: &pb.Compare_Value{Value: make([]byte, 1<<20)}}
+	if _, err := txn.Run(s, &pb.TxnRequest{Compare: []*pb.Compare{large}}); !errors.Is(err, txn.ErrTooLarge) || s.out.Len() > 0 {
+		t.Errorf("got %v after the commands %q, want %v after none", err, s.out.String(), txn.ErrTooLarge)
 	}
 }
 

@@ -61,6 +61,7 @@ type Router struct {
 	changeSlots chan struct{} // limits concurrent reads of change pages
 	nextReplica atomic.Uint64 // round-robin counter for the node that is asked for changes
 	nextID      atomic.Uint64 // of write barriers and transactions
+	attempts    sync.Map      // the *txnExecutor of each attempt that this node coordinates, by its sequence number
 
 	mu       sync.Mutex
 	streams  map[base.NodeID]*requestStream

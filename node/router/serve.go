@@ -177,6 +177,9 @@ func (s *servedStream) serve(q *rangepb.Request) {
 	case q.Kind == rangepb.RequestKind_REQUEST_KIND_PING:
 		done(&emptypb.Empty{}, nil)
 		return
+	case q.Kind == rangepb.RequestKind_REQUEST_KIND_TXN_ACTIVE:
+		done(r.serveTxnActive(q.Body))
+		return
 	case !r.store.Has(id):
 		done(nil, r.Absent(id))
 		return

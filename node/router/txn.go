@@ -6,8 +6,12 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/tracing"
@@ -47,6 +51,7 @@ func coordinate[T any](ctx context.Context, r *Router, ks base.KeyspaceID, run f
 	started := r.start(func() {
 		var err error
 		result, err = run(x)
+		r.attempts.Delete(x.seq)
 		ended <- err
 	})
 	if !started {
@@ -70,14 +75,20 @@ type txnExecutor struct {
 	r      *Router
 	ks     base.KeyspaceID
 	client context.Context
+	seq    uint64 // of the current attempt
 
 	mu         sync.Mutex
 	committing bool
+	roundBegan base.Instant // of the last call of ProposeAll
+	queuesAt   base.NodeID  // where that round may wait for other transactions; 0: nowhere
 }
 
 // NewID implements txn.Executor.
 func (x *txnExecutor) NewID() *kvpb.TxnID {
-	return &kvpb.TxnID{Node: uint64(x.r.cfg.Node), Seq: x.r.nextID.Add(1)}
+	x.r.attempts.Delete(x.seq)
+	x.seq = x.r.nextID.Add(1)
+	x.r.attempts.Store(x.seq, x)
+	return &kvpb.TxnID{Node: uint64(x.r.cfg.Node), Seq: x.seq}
 }
 
 // Locate implements txn.Executor.
@@ -88,6 +99,17 @@ func (x *txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 
 // ProposeAll implements txn.Executor.
 func (x *txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
+	var queue target
+	if p := all[0]; p.Command.GetTxnPrepare().GetInOrder() {
+		queue, _ = x.r.next(x.client, newRequest(x.ks, p.Key)) // without a target, it gets no extra time
+	}
+	x.mu.Lock()
+	x.roundBegan, x.queuesAt = x.r.store.Now(), queue.node
+	x.mu.Unlock()
+	return x.send(all)
+}
+
+func (x *txnExecutor) send(all []txn.Proposal) []txn.Result {
 	ctx, cancel := context.WithTimeout(x.r.ctx, base.RequestTimeout)
 	defer cancel()
 	results := make([]txn.Result, len(all))
@@ -103,7 +125,7 @@ func (x *txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
 
 // Post implements txn.Executor. Recovery makes up for a command that fails.
 func (x *txnExecutor) Post(p txn.Proposal) {
-	x.r.start(func() { x.ProposeAll([]txn.Proposal{p}) })
+	x.r.start(func() { x.send([]txn.Proposal{p}) })
 }
 
 // Pause implements txn.Executor.
@@ -123,14 +145,63 @@ func (x *txnExecutor) BeginCommit() error {
 	return err
 }
 
+// txnActive reports whether this node coordinates an attempt that makes progress, or waits for its turn at a node that answers. One that waits for anything
+// else, such as a range without a leader, should not keep its locks.
+func (r *Router) txnActive(id *kvpb.TxnID) bool {
+	found, ok := r.attempts.Load(id.Seq)
+	if !ok {
+		return false
+	}
+	x := found.(*txnExecutor)
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	return r.store.Now().Sub(x.roundBegan) < txn.Patience || x.queuesAt != 0 && x.client.Err() == nil && r.answers(x.queuesAt)
+}
+
+func (r *Router) serveTxnActive(body []byte) (proto.Message, error) {
+	id := &kvpb.TxnID{}
+	if err := proto.Unmarshal(body, id); err != nil {
+		return nil, unreadable(err)
+	}
+	return wrapperspb.Bool(r.txnActive(id)), nil
+}
+
+// askTxnActive calls txnActive on the coordinator of an attempt.
+func (r *Router) askTxnActive(id *kvpb.TxnID) (bool, error) {
+	if base.NodeID(id.Node) == r.cfg.Node {
+		return r.txnActive(id), nil
+	}
+	body, err := proto.Marshal(id)
+	if err != nil {
+		return false, err
+	}
+	ctx, cancel := context.WithTimeout(r.ctx, txn.AnswerTimeout)
+	defer cancel()
+	active := &wrapperspb.BoolValue{}
+	err = r.stream(base.NodeID(id.Node)).call(ctx, 0, rangepb.RequestKind_REQUEST_KIND_TXN_ACTIVE, body, active)
+	return active.Value, err
+}
+
+// recoverTxn finishes an overdue transaction, unless its coordinator is active. Only progress depends on that answer: recovery is safe at any time.
+func (r *Router) recoverTxn(u txn.Unfinished) {
+	if u.Intent != nil {
+		if active, err := r.askTxnActive(u.Intent.Id); err != nil {
+			r.store.DismissTxns(base.NodeID(u.Intent.Id.Node))
+		} else if active {
+			return
+		}
+	}
+	if err := txn.Recover(&txnExecutor{r: r, ks: u.Keyspace, client: r.ctx}, u); err != nil {
+		r.cfg.Logger.Debug("cannot recover a transaction; trying again", "keyspace", u.Keyspace, "error", err)
+	}
+}
+
 // recoverTxns finishes the overdue transactions of the ranges led here, until the router stops. It sleeps while the store has no unfinished ones.
 func (r *Router) recoverTxns() {
 	start := func(u txn.Unfinished, done func()) {
 		r.start(func() {
 			defer done()
-			if err := txn.Recover(&txnExecutor{r: r, ks: u.Keyspace, client: r.ctx}, u); err != nil {
-				r.cfg.Logger.Debug("cannot recover a transaction; trying again", "keyspace", u.Keyspace, "error", err)
-			}
+			r.recoverTxn(u)
 		})
 	}
 	for r.ctx.Err() == nil {

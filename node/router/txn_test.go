@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strconv"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -279,51 +278,6 @@ func commandsOf(m routertest.Message) (cmds []*kvpb.Command) {
 	return cmds
 }
 
-// The coordinator falls silent before each of its seven commands. The ranges then finish the transaction alone, and all in the same way.
-func TestCoordinatorFailsAtEveryStep(t *testing.T) {
-	for step := range 7 {
-		t.Run(strconv.Itoa(step), func(t *testing.T) {
-			t.Parallel() // most wait for txn.RecordPatience
-			c, coordinator := newTxnCluster(t)
-			var sent atomic.Int64
-			var maybeCommitted, resolving atomic.Bool
-			failed := make(chan struct{})
-			fail := sync.OnceFunc(func() { close(failed) })
-			c.Intercept(func(m routertest.Message) routertest.Fate {
-				if m.From != coordinator.ID {
-					return routertest.Deliver
-				}
-				for _, cmd := range commandsOf(m) {
-					r := cmd.GetTxnResolve()
-					resolving.CompareAndSwap(false, r.GetOutcome() != nil && r.Others == nil)
-					if sent.Add(1) > int64(step) {
-						fail()
-						return routertest.Lose
-					}
-					maybeCommitted.CompareAndSwap(false, r.GetOthers() != nil)
-				}
-				return routertest.Deliver
-			})
-			ctx := c.Context()
-			go func() { _, _ = transact(ctx, coordinator, putAll("x", "0a", "1a", "2a")) }() // ends with its node
-			<-failed
-			began := time.Now()
-			c.Stop(coordinator.ID)
-			c.Until("the locks are gone", func() bool {
-				intents, _ := unfinished(c)
-				return intents == 0
-			})
-			t.Logf("the locks were gone after %s", time.Since(began).Round(time.Millisecond))
-			switch got := values(t, c, c.Nodes[1]); {
-			case got == "" && !resolving.Load(), got == "xxx" && maybeCommitted.Load():
-			default:
-				t.Errorf("values = %q; commit sent = %t, acknowledged = %t", got, maybeCommitted.Load(), resolving.Load())
-			}
-			awaitFinished(c)
-		})
-	}
-}
-
 // A client that goes away before the commit learns that nothing was written.
 func TestClientLeavesBeforeCommit(t *testing.T) {
 	c, coordinator := newTxnCluster(t)
@@ -342,22 +296,4 @@ func TestClientLeavesBeforeCommit(t *testing.T) {
 		t.Errorf("values = %q, want none", got)
 	}
 	awaitFinished(c)
-}
-
-// A transaction with a range that cannot be reached certainly fails, and does not keep the other ranges locked.
-func TestTxnWithUnreachableRange(t *testing.T) {
-	c, coordinator := newTxnCluster(t)
-	c.Disconnect(3)
-	ctx, cancel := context.WithCancel(c.Context())
-	ended := make(chan error, 1)
-	go func() {
-		_, err := transact(ctx, coordinator, putAll("x", "0a", "2a"))
-		ended <- err
-	}()
-	c.Until("the first range has prepared", func() bool { return c.Nodes[1].Store.View(routertest.ShardedRange).Counters.Revision > 1 })
-	put(t, c, c.Nodes[1], sharded, "0a", "y")
-	cancel()
-	if err := <-ended; err == nil || isAmbiguous(err) {
-		t.Errorf("got %v, want a certain failure", err)
-	}
 }

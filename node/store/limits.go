@@ -4,7 +4,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -38,9 +37,9 @@ const (
 	mailboxReads = 100_000
 	// ExpireInterval is the interval at which waiting requests are checked for expired deadlines. It limits how long a request outlives its caller.
 	ExpireInterval = 500 * time.Millisecond
-	// parkTime limits how long a request waits for locks in the store. Then it returns to its sender, which repeats it if it is still there. It is below
-	// txn.Patience, so that the waiting transactions of a failed node do not lock a range one after the other.
-	parkTime = txn.Patience / 2
+	// parkTime limits how long a request waits for locks in the store. Then it returns to its sender, which may find a better replica. Transactions that
+	// wait for their turn stay, so that they keep their place.
+	parkTime = 250 * time.Millisecond
 	// handOverRetry is the interval at which a stopping node retries its remaining leadership transfers. Raft aborts a transfer after an election
 	// timeout. handOverBatch limits the ranges that a loop handles at once: a millisecond of work.
 	handOverRetry = raftgroup.ElectionTicks * raftgroup.TickInterval

@@ -26,12 +26,26 @@ type parked struct {
 type parkedWaiter struct {
 	waiter
 	*apply.Locked
+	dismissed bool // it must return to its sender
 }
 
 // AwaitUnlocked calls done when a read that has met a lock should be repeated. If the lock lasts, done gets it as the error.
 func (s *Store) AwaitUnlocked(locked *apply.Locked, deadline base.Instant, done Done) {
 	s.park(waiter{done: done, deadline: deadline}, locked)
 	s.unpark(locked.Range) // the lock may be gone already
+}
+
+// DismissTxns returns the transactions that wait for their turn to a coordinator that seems to have failed. Otherwise they would lock their ranges one after
+// the other, each until it is recovered.
+func (s *Store) DismissTxns(coordinator base.NodeID) {
+	s.parked.mu.Lock()
+	for _, list := range s.parked.of {
+		for i, w := range list {
+			list[i].dismissed = w.dismissed || base.NodeID(w.Queued.GetNode()) == coordinator
+		}
+	}
+	s.parked.mu.Unlock()
+	s.unparkAll()
 }
 
 // park adds a waiter. A call of unpark must follow.
@@ -45,7 +59,7 @@ func (s *Store) park(w waiter, locked *apply.Locked) {
 	for at > 0 && list[at-1].parked > w.parked {
 		at--
 	}
-	p.of[locked.Range] = slices.Insert(list, at, parkedWaiter{w, locked})
+	p.of[locked.Range] = slices.Insert(list, at, parkedWaiter{waiter: w, Locked: locked})
 	p.n.Store(int64(len(p.of)))
 }
 
@@ -80,13 +94,14 @@ func (s *Store) takeParked(id base.RangeID) (ready, late []parkedWaiter) {
 	}
 	var next []parkedWaiter
 	now, stopped := s.Now(), s.stopping()
+	st, _ := s.State(id)
 	p.of[id] = slices.DeleteFunc(p.of[id], func(w parkedWaiter) bool {
-		switch {
-		case stopped || now >= w.deadline || now.Sub(w.parked) >= parkTime:
+		switch queued := w.Queued != nil; {
+		case stopped, w.dismissed, now >= w.deadline, queued && st.LeaderNode != s.node, !queued && now.Sub(w.parked) >= parkTime:
 			late = append(late, w)
-		case !w.Queue && !proto.Equal(w.By, holder):
+		case !queued && !proto.Equal(w.By, holder):
 			ready = append(ready, w)
-		case w.Queue && holder == nil && next == nil:
+		case queued && holder == nil && next == nil:
 			next = append(next, w)
 		default:
 			return false

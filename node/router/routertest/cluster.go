@@ -111,7 +111,11 @@ func (c *Cluster) newNode(id base.NodeID) *Node {
 		c.must(store.BootstrapRanges(n.Engine, identity, []*metapb.NodeRecord{{NodeId: 1}}, ranges))
 	}
 	var err error
-	n.Store, err = store.New(store.Config{Engine: n.Engine, Node: id, Incarnation: 1, Seed: uint64(id), OnFatal: func(err error) { c.t.Error(err) }})
+	began, origin := time.Now(), store.Now()
+	n.Store, err = store.New(store.Config{
+		Engine: n.Engine, Node: id, Incarnation: 1, Seed: uint64(id), OnFatal: func(err error) { c.t.Error(err) },
+		Clock: func() base.Instant { return origin.Add(time.Since(began)) }, // Go's clock, which testing/synctest can replace
+	})
 	c.must(err)
 	n.Router = router.New(router.Config{
 		Node: id, UnixMicros: func() int64 { return time.Now().UnixMicro() + n.ClockSkew.Load() },
