@@ -58,6 +58,10 @@ func main() {
 	flag.IntVar(&s.DeleteKeys, "delete-keys", 10_000_000, "number of keys for delete")
 	flag.DurationVar(&s.EtcdScanLimit, "etcd-scan", time.Minute, "limit for a paged scan of etcd")
 	flag.StringVar(&s.Profiles, "profile", "", "write CPU profiles of the servers during puts and gets to `dir`")
+	flag.Func("peer", "`path` of another build of Cairn with which txns compares; may be repeated", func(path string) error {
+		s.Peers = append(s.Peers, path)
+		return nil
+	})
 	flag.Uint64Var(&s.Seed, "seed", 0, "seed for the order of blocks, the keys and the values; 0: random")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)

@@ -19,8 +19,9 @@ import (
 
 // Suite is the configuration of a run.
 type Suite struct {
-	Cairn, Etcd, Load string // paths of the binaries
-	Dir               string // directory for stores and logs
+	Cairn, Etcd, Load string   // paths of the binaries
+	Peers             []string // paths of other builds of Cairn, for txns
+	Dir               string   // directory for stores and logs
 	Seed              uint64
 	Ranges            []int         // numbers of ranges of the compared keyspaces
 	Block             time.Duration // duration of a block
