@@ -77,22 +77,25 @@ func (l *logBuffer) String() string {
 }
 
 func newProc(t *testing.T, name, addr string, args ...string) *proc {
-	p := &proc{t: t, name: name, addr: addr, store: filepath.Join(t.TempDir(), name), exe: binary, log: &logBuffer{}}
+	p := &proc{t: t, name: name, addr: addr, store: filepath.Join(dataDir(t), name), exe: binary, log: &logBuffer{}}
 	p.args = append([]string{"start", "--store", p.store, "--listen", addr, "--advertise", addr}, args...)
 	t.Cleanup(func() {
 		p.kill()
 		if t.Failed() {
-			t.Logf("--- log of %s (%s), the end of it:\n%s", name, addr, tail(p.log.String(), 6000))
+			p.saveLog()
 		}
 	})
 	return p
 }
 
-func tail(s string, n int) string {
-	if len(s) > n {
-		return "…" + s[len(s)-n:]
+// saveLog writes the log to a file below out/e2e. Printed, the logs of a cluster would bury the test's own message.
+func (p *proc) saveLog() {
+	path, err := filepath.Abs(filepath.Join("../../out/e2e", p.t.Name(), p.name+"-"+p.addr+".log"))
+	if err = errors.Join(err, os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, []byte(p.log.String()), 0o644)); err != nil {
+		p.t.Error(err)
 	}
-	return s
+	lines := strings.Split(strings.TrimSpace(p.log.String()), "\n")
+	p.t.Logf("%s ends with: %.200s", path, lines[len(lines)-1])
 }
 
 func (p *proc) start() {
@@ -188,7 +191,13 @@ func (c *cluster) client(endpoints ...string) *clientv3.Client {
 	if len(endpoints) == 0 {
 		endpoints = c.endpoints()
 	}
-	cl, err := clientv3.New(clientv3.Config{Endpoints: endpoints, DialTimeout: 5 * time.Second, Logger: zap.NewNop()})
+	return c.clientWith(clientv3.Config{Endpoints: endpoints})
+}
+
+func (c *cluster) clientWith(cfg clientv3.Config) *clientv3.Client {
+	c.t.Helper()
+	cfg.DialTimeout, cfg.Logger = 5*time.Second, zap.NewNop()
+	cl, err := clientv3.New(cfg)
 	if err != nil {
 		c.t.Fatal(err)
 	}

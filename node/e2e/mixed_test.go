@@ -120,7 +120,7 @@ func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 	for i, addr := range addrs[:5] {
 		name, endpoint := fmt.Sprint("db", i+1), addrs[5+i]
 		socket := filepath.Join(sockets, name)
-		c.background(shardKV(), fmt.Sprintf("serve --dir %s --listen %s --socket %s", t.TempDir(), endpoint, socket))
+		c.background(shardKV(), fmt.Sprintf("serve --dir %s --listen %s --socket %s", dataDir(t), endpoint, socket))
 		p := newProc(t, name, addr, "--name", name, "--join", strings.Join(addrs[:5], ","), "--bootstrap-expect", "5", "--agent", "group=orders,socket="+socket+",endpoint="+endpoint)
 		p.exe = previous
 		p.start()
@@ -138,7 +138,7 @@ func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 			c.wantOutput(`db\d last ran 0\.1\.0.*\nexit 1`, "upgrade finalize")
 		}
 	}
-	c.wantOutput(`cluster version 0\.1; all nodes run .*going back is possible`, "upgrade status")
+	c.awaitOutput(`cluster version 0\.1; all nodes run .*going back is possible`, "upgrade status")
 	c.wantOutput(`needs cluster version 0\.2.*finalize\nexit 1`, "config set orders --file "+c.file("{}"))
 	for i, p := range c.procs {
 		if c.replaceBinary(p, c.procs[0], previous); i == 1 {
