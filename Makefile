@@ -28,13 +28,17 @@ release: ## build binaries, Debian packages, container images and SBOMs for amd6
 	rm -rf out/release
 	bin/release -out out/release
 
+.PHONY: tag
+tag: ## make the release VERSION: commit and tag it, write its notes, and build and test its packages
+	tools/release/cut.sh $(VERSION)
+
 .PHONY: demo
 demo: build shardkv etcdctl ## run a small sharded database on this machine: three processes, each with a Cairn node
 	bin/cairn demo --database bin/shardkv
 
 .PHONY: test
-test: ## run every test
-	go test -timeout 25m ./...
+test: ## run the tests of all packages except node/e2e (see e2e)
+	go test $$(go list ./... | grep -v /node/e2e$$)
 
 # -count=1, because Go's test cache does not notice changes of the binaries and servers under test.
 .PHONY: test-servers
@@ -44,6 +48,10 @@ test-servers: ## test the agents with real servers of PostgreSQL and etcd (needs
 .PHONY: test-rollouts
 test-rollouts: ## test rollouts, restarts, and the upgrade from the previous version under load, with real processes (needs git's history; 5 minutes)
 	go test -count=1 -timeout 25m -v ./node/e2e -run 'Test(Rollouts|Upgrade).*UnderLoad' -rollouts
+
+.PHONY: test-compat
+test-compat: ## test that stores, nodes, clients, Go programs and scripts of the last release still work (needs git's history)
+	tools/compat.sh $(BUF)
 
 WEB := node/console/web
 
@@ -84,8 +92,8 @@ invariants: ## run the tests of the core, and of the packages that drive it, wit
 
 # -count=1, because Go's test cache does not notice changes of the binary under test.
 .PHONY: e2e
-e2e: build etcdctl ## run the tests with real processes, and a session of etcdctl
-	go test -count=1 ./node/e2e
+e2e: build etcdctl ## run the tests with real processes, and sessions of etcdctl (10 minutes); logs of failures are in out/e2e
+	go test -count=1 -timeout 25m ./node/e2e
 	.ci/session
 	.ci/session-services
 

@@ -1,0 +1,27 @@
+#!/usr/bin/env bash
+# Makes the release VERSION from the current commit: commits the version and the changelog, tags that commit, builds the files, and installs and tests
+# them. It pushes nothing. If it fails, reset the branch and delete the tag.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+fail() { echo "tag: $1" >&2; exit 1; }
+
+version=${1:-}
+[[ $version =~ ^[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?$ ]] || fail "give the version: make tag VERSION=0.3.0"
+[ -z "$(git status --porcelain)" ] || fail "commit your changes first"
+! grep -q "^## $version " CHANGELOG.md || fail "$version is released already"
+notes=$(awk '/^## /{on = $2 == "Unreleased"; next} on && (NF || seen++)' CHANGELOG.md)
+grep -q '^- ' <<<"$notes" || fail "describe the changes under Unreleased in CHANGELOG.md"
+
+old=$(sed -n 's/^const Release = "\(.*\)"$/\1/p' internal/base/version.go)
+sed -i "s/^const Release = .*/const Release = \"$version\"/" internal/base/version.go
+sed -i -E "s/(cairn[:_])${old//./\\.}/\1$version/g" deploy/kubernetes/cairn.yaml docs/install.md
+sed -i "s/^## Unreleased$/&\n\n## $version - $(date -u +%F)/" CHANGELOG.md
+git commit --quiet --all --message "release: $version"
+git tag --cleanup=whitespace --annotate "v$version" --message "Cairn $version" --message "$notes"
+
+make test-packages release
+echo "$notes" >out/release/NOTES.md
+
+echo "$version $(git rev-parse HEAD)" >tools/release/last
+git commit --quiet --message "release: check compatibility with $version from now on" tools/release/last
+echo "tagged v$version; to publish it, run git push --follow-tags, and upload out/release"
