@@ -9,7 +9,7 @@
 //		Shards: []cairn.ShardGroup{{Name: "orders", Endpoint: "10.0.0.1:7500", Storage: db}},
 //	})
 //
-// examples/shardkv is a small database that is written this way.
+// Package shardtest checks a Storage. examples/shardkv is a small database that is written this way.
 //
 // # Databases that elect their own leaders
 //
@@ -50,7 +50,7 @@ type Member struct {
 	Joining, Leaving bool
 }
 
-// Copy tells the local copy of a shard what to do.
+// Copy tells the local copy of a shard what to do. The database may keep it, and replace it by that of a later call.
 type Copy struct {
 	Group   string
 	GroupID uint64 // differs if the group is created again under the same name, while other nodes may still run its old copies
@@ -59,24 +59,26 @@ type Copy struct {
 	Epoch   Epoch
 	History uint64 // grows with every leader, by one at least
 	Leader  Member
-	Members []Member
+	Members []Member // all copies, including this one. An Endpoint is empty until this node has learned it; that of Leader is always known
 	// Generation grows with every change of Members.
 	Generation uint64
-	// Lost reports that the node had a copy, which has disappeared. It is set for Follow only. The new copy may have acknowledged writes that it does not have, so
-	// until it is complete again, Fence has to return the leader's position at the time when copying started, with Whole unset, and an error before that is known.
+	// Lost reports that the node had a copy, which has disappeared, so the new one lacks writes that it has acknowledged. Only the Follow that creates the new
+	// copy has it set: store it durably. Fence must then fail until the copy has learned a leader's position, and return that position with Whole unset until
+	// the copy has reached it.
 	Lost bool
 	// Leads reports whether the copy may serve clients at Epoch now. It reads a clock and sends no message. Check it before each write, and before and after
-	// each read: Cairn balances the load by the number of checks. It is set for Lead only.
+	// each read: Cairn balances the load by the number of checks. It is false until Lead has returned, and on a follower.
 	Leads func() bool
 	// Async is set if the leader acknowledges a write alone, after it has synced it and checked Leads again. Lead and Confirm still wait for a majority. A follower
 	// sets aside the records that a new leader lacks, and reports them in Status.SetAside.
 	Async bool
 	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside or Leader changes, and when a follower catches up or falls behind. It does
-	// not block. It is set for Follow and Lead.
+	// not block.
 	Notify func()
 }
 
-// Committed returns the highest offset that enough members have acknowledged, given what each of them has.
+// Committed returns the highest offset that enough members have acknowledged. has returns the offset up to which a voter, which may be the leader itself, has
+// synced the leader's log.
 func (c *Copy) Committed(has func(Member) uint64) uint64 {
 	var voters quorum.JointConfig
 	voters[0], voters[1] = quorum.MajorityConfig{}, quorum.MajorityConfig{}
@@ -111,7 +113,9 @@ func (a acked) AckedIndex(replica uint64) (quorum.Index, bool) {
 
 // Held is what a copy holds.
 type Held struct {
-	// Position is the last synced record. A copy that is still being made returns the position that its source had when copying started, and Whole is false.
+	// Position is the last synced record, and Whole reports that the copy has everything up to it. A new copy that replays the log from its start is whole all
+	// the time, unless it is lost (see Copy.Lost). One that receives a snapshot returns the position that its source had when copying started, without Whole.
+	// Cairn compares positions by epoch, then by offset.
 	Position Position
 	Whole    bool
 	// Missing reports that the node has no copy, but at most an accepted epoch. Cairn knows whether it ever had one.
@@ -135,7 +139,7 @@ type Status struct {
 	// CopyTime estimates how long it takes to build another copy. Optional. Cairn balances with the shards that are quick to copy, and waits
 	// longer for the others.
 	CopyTime time.Duration
-	// Followers is set on the leader: what each other member still lacks.
+	// Followers is set on the leader: what each other member still lacks. Copies move, and leaders hand over, only to members that have caught up.
 	Followers []Follower
 	// Failure is the reason why the copy has stopped leading or following, such as "disk full". The next successful Fence, Follow or Lead clears it. Cairn ends
 	// the epoch of a failed leader, and calls Follow again on a failed follower.
@@ -158,25 +162,34 @@ type Follower struct {
 
 // Storage is implemented by the database, on every node that holds copies.
 //
-// Cairn may call the methods concurrently, for one shard too, and repeats calls that failed. A context ends when the call has become pointless. A call with a
-// lower epoch than the copy has accepted must fail and change nothing. Only Lead, Confirm and Yield may take long.
+// Cairn may call the methods concurrently, for one shard too, and may repeat any call. A context ends when the call has become pointless, so background work
+// must not use it. A call with a lower epoch than the copy has accepted must fail and change nothing. Only Lead, Confirm and Yield may take long. After a
+// restart, a copy neither leads nor follows until Cairn calls it again.
+//
+// A new shard gets Fence, then Lead on one node and Follow on the others. So does a failover, at a higher epoch. A planned hand-over starts with Yield. To move
+// a copy, Cairn adds a member without a vote (Follow there, Confirm on the leader), waits until the leader's Status reports it as caught up, changes the voters
+// (Confirm, twice), and drops the old copy.
 type Storage interface {
-	// Fence makes the copy refuse all epochs below e, and every replication message of theirs, also after a restart. It ends what replication there is, and
-	// returns what the copy holds then.
+	// Fence makes the copy refuse all epochs below e, also after a restart, and returns what it holds then. It stops leading or following at those epochs, and
+	// acknowledges none of their records any more. If there is no copy, Fence stores only the epoch, and reports Missing.
 	Fence(ctx context.Context, id ID, e Epoch) (Held, error)
 	// Follow makes the copy follow c.Leader at c.Epoch, which implies Fence. It creates the copy if there is none. The copy discards records that the leader does
-	// not have, or copies the data again. Follow returns when the epoch is accepted; the rest happens in the background.
+	// not have, or copies the data again. Follow returns when the epoch is accepted; the rest happens in the background. It may precede the leader's Lead.
 	//
 	// To refuse a copy, return an error with the reason. If a new copy fails repeatedly, Cairn chooses another node, and cairn shard why shows the reason.
 	Follow(ctx context.Context, c Copy) error
-	// Lead opens the copy for clients at c.Epoch, which implies Fence. First it writes a record of that epoch and waits until enough members have acknowledged it,
-	// and with it everything before. Lead is repeated at the same epoch if Yield fails.
+	// Lead opens the copy for clients at c.Epoch, which implies Fence. The first leader of a shard creates its copy. Lead writes a record of that epoch, and waits
+	// until c.Committed covers it, and with it everything before. The leader replicates to all members, also those without a vote. Lead is repeated at the same
+	// epoch if Yield fails.
 	Lead(ctx context.Context, c Copy) error
-	// Confirm makes the leader count acknowledgements by c.Members from now on. It returns when everything acknowledged before is held by enough of them.
+	// Confirm makes the leader replicate to c.Members, and count their acknowledgements, from now on. It returns when enough of them hold everything that was
+	// acknowledged before. A cancelled call may arrive late: ignore members with a lower Generation than the present ones.
 	Confirm(ctx context.Context, c Copy) error
-	// Yield stops serving clients, waits until the copy of `to` holds everything, and returns the position of both. If it fails, the copy must stay stopped.
+	// Yield stops serving clients, waits until the copy of `to` holds everything, and returns the position of both. If the wait fails, the copy must stay stopped.
+	// A cancelled call may arrive after the next Lead: if ctx has already ended, change nothing.
 	Yield(ctx context.Context, id ID, e Epoch, to Member) (Position, error)
-	// Drop deletes the copy. Cairn calls it only when the shard's members do not include it any more.
+	// Drop deletes the copy, if there is one, and its accepted epoch: a group that is created again starts with low epochs. Cairn calls it only when the shard's
+	// members do not include the copy any more.
 	Drop(ctx context.Context, id ID) error
 	// Status returns the state of the given copies, or of all. It leaves out copies that do not exist.
 	Status(ctx context.Context, ids ...ID) ([]Status, error)

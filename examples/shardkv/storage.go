@@ -79,7 +79,7 @@ func (d *DB) Confirm(ctx context.Context, c shard.Copy) error {
 		return errNotLeader
 	}
 	if c.Generation >= r.goal.Generation { // a cancelled call may arrive late
-		r.goal.Members, r.goal.Generation = c.Members, c.Generation
+		r.goal = c
 	}
 	r.advance() // the new members may have more than the old ones
 	acknowledged := r.meta.Applied

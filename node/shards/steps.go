@@ -108,7 +108,6 @@ func (s *Shards) lead(ctx context.Context, c *localCopy, f leadership.Facts) err
 		return err
 	}
 	epoch := uint64(goal.Epoch)
-	goal.Leads = func() bool { return s.leads(c, epoch) }
 	call, cancel := context.WithCancel(ctx)
 	defer cancel()
 	s.wg.Go(func() {
@@ -211,6 +210,7 @@ func (s *Shards) goal(c *localCopy, f leadership.Facts) (shard.Copy, error) {
 	goal := shard.Copy{
 		Group: c.groupName, ID: c.shard, Replica: uint64(f.Replica), Epoch: shard.Epoch(leader.GetEpoch()), History: leader.GetHistory(), Generation: d.Generation,
 		GroupID: d.KeyspaceId, Async: d.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC, Notify: func() { s.notify(c.group, c.shard) },
+		Leads: func() bool { return s.leads(c, leader.GetEpoch()) },
 	}
 	for _, r := range d.Replicas {
 		m := s.member(c, r)

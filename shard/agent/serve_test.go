@@ -39,6 +39,8 @@ func (s *storage) Lead(_ context.Context, c shard.Copy) error {
 	return nil
 }
 
+func (s *storage) Confirm(ctx context.Context, c shard.Copy) error { return s.Lead(ctx, c) }
+
 func (s *storage) Drop(ctx context.Context, _ shard.ID) error {
 	close(s.dropping)
 	<-ctx.Done()
@@ -143,6 +145,15 @@ func TestCopyServesOnlyWithItsRight(t *testing.T) {
 	n.want(codes.FailedPrecondition, err)
 	_, err = n.Lend(n.session, &agentpb.LendRequest{Number: n.number + 1, Changes: []*agentpb.Right{{Shard: maxShards}}})
 	n.want(codes.InvalidArgument, err)
+	n.leads(false)
+}
+
+func TestCopyOfConfirmHasLeads(t *testing.T) {
+	n, _ := leading(t)
+	_, err := n.Confirm(n.session, &agentpb.ConfirmRequest{Copy: &agentpb.Copy{Shard: 3, Epoch: 5}})
+	n.want(codes.OK, err)
+	n.leads(true)
+	n.lend(future, 0)
 	n.leads(false)
 }
 

@@ -34,16 +34,6 @@ func (a *server) Lead(ctx context.Context, req *agentpb.LeadRequest) (*agentpb.L
 	if c.ID >= maxShards {
 		return nil, errShard
 	}
-	var requests atomic.Uint64
-	c.Leads = func() bool {
-		leads := a.file.holds(uint32(c.ID), uint64(c.Epoch))
-		if leads && requests.Add(1) == 1 {
-			a.mu.Lock()
-			a.requests[&requests] = c.ID
-			a.mu.Unlock()
-		}
-		return leads
-	}
 	return &agentpb.LeadResponse{}, a.storage.Lead(ctx, c)
 }
 
@@ -106,9 +96,19 @@ func (a *server) SetPaused(ctx context.Context, req *agentpb.SetPausedRequest) (
 	return &agentpb.SetPausedResponse{}, s.SetPaused(ctx, shard.ID(req.Shard), req.Paused)
 }
 
-// decode decodes a copy, and connects its Notify to Watch.
+// decode decodes a copy, and connects its Leads to the lease file, and its Notify to Watch.
 func (a *server) decode(m *agentpb.Copy) shard.Copy {
 	c := agentwire.DecodeCopy(m)
+	var requests atomic.Uint64
+	c.Leads = func() bool {
+		leads := c.ID < maxShards && a.file.holds(uint32(c.ID), uint64(c.Epoch))
+		if leads && requests.Add(1) == 1 {
+			a.mu.Lock()
+			a.requests[&requests] = c.ID
+			a.mu.Unlock()
+		}
+		return leads
+	}
 	c.Notify = func() {
 		a.mu.Lock()
 		defer a.mu.Unlock()
