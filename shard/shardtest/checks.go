@@ -1,0 +1,209 @@
+package shardtest
+
+import (
+	"context"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+var checks = []struct {
+	name string
+	run  func(*group)
+}{
+	{"LowerEpochsAreRefused", lowerEpochsAreRefused},
+	{"LeadWaitsForMajority", leadWaitsForMajority},
+	{"FencedFollowerDoesNotAcknowledge", fencedFollowerDoesNotAcknowledge},
+	{"OnlyLeaderWithLeaseServes", onlyLeaderWithLeaseServes},
+	{"FailoverKeepsAcknowledgedWrites", failoverKeepsAcknowledgedWrites},
+	{"FollowerDiscardsDivergingRecords", followerDiscardsDivergingRecords},
+	{"YieldWaitsForSuccessor", yieldWaitsForSuccessor},
+	{"CopyMoves", copyMoves},
+	{"ConfirmChangesQuorum", confirmChangesQuorum},
+	{"LostCopyDoesNotUnderstate", lostCopyDoesNotUnderstate},
+}
+
+func lowerEpochsAreRefused(g *group) {
+	g.elect(g.a, g.b)
+	if held := g.fence(g.c, g.epoch); !held.Missing {
+		g.Fatalf("Fence without a copy: got %+v, want Missing", held)
+	}
+	for _, when := range []string{"", " after a restart"} {
+		for _, n := range g.members {
+			if when != "" {
+				g.restart(n)
+			}
+			old := g.goal(n)
+			old.Epoch--
+			where := " succeeded at a lower epoch on node " + n.name + when
+			g.mustNot("Fence"+where, func(ctx context.Context) error { _, err := n.Fence(ctx, id, old.Epoch); return err })
+			g.mustNot("Follow"+where, func(ctx context.Context) error { return n.Follow(ctx, old) })
+			old.Leader, old.Members = n.Member, []shard.Member{n.Member} // it needs no follower
+			g.mustNot("Lead"+where, func(ctx context.Context) error { return n.Lead(ctx, old) })
+		}
+		if when == "" {
+			g.put("a") // the refused calls have changed nothing
+		}
+	}
+}
+
+func leadWaitsForMajority(g *group) {
+	g.begin(g.a)
+	g.mustNot("Lead returned before a majority had its first record", g.lead)
+	g.elect(g.a, g.b)
+	if held := g.fence(g.b, g.epoch+1); held.Position.Epoch != g.epoch {
+		g.Fatalf("the only follower is at %+v after Lead, want a record of epoch %d", held.Position, g.epoch)
+	}
+}
+
+func fencedFollowerDoesNotAcknowledge(g *group) {
+	g.elect(g.a, g.b)
+	g.put("a")
+	fenced := g.fence(g.b, g.epoch+1)
+	g.mustNotPut("b", "after its only follower was fenced")
+	ctx, cancel := context.WithTimeout(g.ctx, refusalWait)
+	defer cancel()
+	if got, err := g.a.Get(ctx, id, "b"); err == nil && got != "" {
+		g.Fatalf("a read returned a write that no majority has")
+	}
+	if held := g.fence(g.b, g.epoch+1); held.Position != fenced.Position {
+		g.Fatalf("a fenced copy moved from %+v to %+v", fenced.Position, held.Position)
+	}
+}
+
+func onlyLeaderWithLeaseServes(g *group) {
+	g.elect(g.a, g.b, g.c)
+	g.put("a")
+	g.mustNot("a follower acknowledged a write", func(ctx context.Context) error { return g.b.Put(ctx, id, "b", "b") })
+	g.lease.Store(0)
+	g.mustNotServe("while Copy.Leads returned false")
+	g.lease.Store(uint64(g.epoch))
+	g.want("a", "a")
+	g.restart(g.a)
+	g.mustNotServe("after a restart, without a call of Lead")
+}
+
+func failoverKeepsAcknowledgedWrites(g *group) {
+	g.elect(g.a, g.b)
+	g.put("a")
+	g.follow(g.b) // Cairn repeats calls
+	g.put("b")
+	leader, _ := g.status(g.a)
+	g.stop(g.a)
+	g.restart(g.b)
+	if held := g.fence(g.b, g.epoch+1); !held.Whole || before(held.Position, leader.Held.Position) {
+		g.Fatalf("the only follower holds %+v after a restart, want a whole copy at %+v", held, leader.Held.Position)
+	}
+	g.elect(g.b, g.c)
+	g.want("a", "a")
+	g.want("b", "b")
+}
+
+func followerDiscardsDivergingRecords(g *group) {
+	g.elect(g.a, g.b)
+	g.put("a")
+	g.fence(g.b, g.epoch+1)
+	for range 3 { // the old log becomes longer than the new one
+		g.mustNotPut("diverging", "after its only follower was fenced")
+	}
+	g.elect(g.b, g.c)
+	g.put("b")
+	g.follow(g.a)
+	g.awaitCaughtUp(g.a)
+	g.yield(g.a)
+	g.elect(g.a, g.b)
+	g.want("a", "a")
+	g.want("b", "b")
+	g.want("diverging", "")
+}
+
+func yieldWaitsForSuccessor(g *group) {
+	g.elect(g.a, g.b)
+	g.put("a")
+	g.mustNot("Yield returned before the successor had a copy", func(ctx context.Context) error { _, err := g.a.Yield(ctx, id, g.epoch, g.c.Member); return err })
+	g.must("Lead after a failed Yield", g.a, g.lead(g.ctx))
+	g.put("b")
+	g.follow(g.c)
+	g.awaitCaughtUp(g.c)
+	closed := g.yield(g.c)
+	g.mustNotServe("after Yield")
+	if held := g.fence(g.c, g.epoch+1); !held.Whole || held.Position != closed {
+		g.Fatalf("the successor holds %+v, want a whole copy at %+v, which Yield returned", held, closed)
+	}
+	g.elect(g.c, g.a)
+	g.want("b", "b")
+}
+
+// copyMoves takes the steps with which Cairn replaces c by d.
+func copyMoves(g *group) {
+	g.elect(g.a, g.b, g.c)
+	g.put("a")
+	g.awaitCaughtUp(g.c)
+	g.change(g.a, g.b, g.c, g.d)
+	g.follow(g.d)
+	g.awaitCaughtUp(g.d)
+	g.c.Leaving, g.d.Voter, g.d.Joining = true, true, true
+	g.change(g.a, g.b, g.c, g.d)
+	g.put("b")
+	g.d.Joining = false
+	g.change(g.a, g.b, g.d)
+	for range 2 { // Cairn repeats calls
+		g.must("Drop", g.c, g.c.Drop(g.ctx, id))
+	}
+	g.stop(g.b)
+	g.put("c")
+	g.restart(g.c)
+	if s, exists := g.status(g.c); exists {
+		g.Fatalf("Status after Drop and a restart: got %+v, want no copy", s)
+	}
+	g.stop(g.a)
+	g.restart(g.b)
+	g.elect(g.d, g.b)
+	for _, key := range []string{"a", "b", "c"} {
+		g.want(key, key)
+	}
+}
+
+// confirmChangesQuorum starts to replace b by d, while c is down.
+func confirmChangesQuorum(g *group) {
+	g.elect(g.a, g.b)
+	g.put("a")
+	g.change(g.a, g.b, g.c, g.d)
+	late := g.goal(g.a)
+	g.b.Leaving, g.d.Voter, g.d.Joining = true, true, true
+	g.generation++
+	g.mustNot("Confirm returned before a majority of the new voters had the acknowledged writes", g.confirm)
+	g.follow(g.d)
+	g.must("Confirm", g.a, g.confirm(g.ctx))
+	g.put("b")
+	g.fence(g.d, g.epoch+1)
+	g.mustNotPut("c", "without a majority of the new voters")
+	ctx, cancel := context.WithTimeout(g.ctx, refusalWait)
+	defer cancel()
+	_ = g.a.Confirm(ctx, late) // it may fail, or do nothing
+	g.mustNotPut("d", "by the members of a late Confirm with a lower Generation")
+}
+
+// lostCopyDoesNotUnderstate checks that b cannot help c to become the leader without a write that only a and b had.
+func lostCopyDoesNotUnderstate(g *group) {
+	g.elect(g.a, g.b)
+	g.put("a")
+	acknowledged := g.fence(g.a, g.epoch+1).Position
+	g.stop(g.a)
+	g.stop(g.b)
+	g.b.dir = g.TempDir()
+	g.restart(g.b)
+	lost := g.goal(g.b)
+	lost.Lost = true
+	g.must("Follow", g.b, g.b.Follow(g.ctx, lost))
+	g.restart(g.b)
+	g.follow(g.b) // Lost is set only once
+	if held, err := g.b.Fence(g.ctx, id, g.epoch+1); err == nil && !held.Missing && (held.Whole || before(held.Position, acknowledged)) {
+		g.Fatalf("Fence of a lost copy that has not reached a leader: got %+v, want an error, because it had acknowledged %+v", held, acknowledged)
+	}
+	g.restart(g.a)
+	g.elect(g.a, g.b, g.c)
+	g.awaitCaughtUp(g.b)
+	g.yield(g.b)
+	g.elect(g.b, g.c)
+	g.want("a", "a")
+}

@@ -1,0 +1,39 @@
+// Package shardtest checks that a database keeps the contract of shard.Storage.
+//
+//	func TestStorage(t *testing.T) {
+//		shardtest.Run(t, func(dir string, l net.Listener) (shardtest.Database, error) { return mydb.Open(dir, l) })
+//	}
+//
+// The test takes the role of Cairn, and starts no node. It calls four instances of the database in fixed orders that are rare in production, such as a
+// failover with unacknowledged writes, or a lost disk. The instances replicate with each other over the loopback interface.
+//
+// It covers groups in which Cairn elects the leader and a majority acknowledges writes. It cannot find a missing sync, or a race inside the database. Later
+// versions may add checks.
+package shardtest
+
+import (
+	"context"
+	"net"
+	"testing"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Database is one node of the database under test. Put and Get take the path of a client's request on this node. They must not forward it to another node, and
+// must return when ctx ends.
+type Database interface {
+	shard.Storage
+	// Put returns nil if the write is acknowledged.
+	Put(ctx context.Context, id shard.ID, key, value string) error
+	// Get returns "" for a key that does not exist, and an error if the copy does not serve.
+	Get(ctx context.Context, id shard.ID, key string) (string, error)
+	// Close stops the node and closes its connections, so that its directory can be opened again.
+	Close() error
+}
+
+// Run runs each check as a subtest. open starts a node that keeps its data in dir, and accepts the connections of other nodes from l.
+func Run(t *testing.T, open func(dir string, l net.Listener) (Database, error)) {
+	for _, check := range checks {
+		t.Run(check.name, func(t *testing.T) { check.run(newGroup(t, open)) })
+	}
+}
