@@ -14,6 +14,8 @@
 //
 // Kill stops a node without notifying clients or other nodes. Data that was written but not synced survives, as after a crash of the process, but not
 // of the machine. A test cannot pause a single node.
+//
+// To check a shard.Storage, use package shard/shardtest.
 package cairntest
 
 import (
@@ -54,9 +56,6 @@ const (
 type Config struct {
 	// Nodes is the number of nodes, 1 to 9. With three or more, each range has three replicas.
 	Nodes int
-	// Change may modify the configuration of node i (from 0) before it is created, for example its locality or the maximum size of ranges. The
-	// cluster sets the store directory and the addresses.
-	Change func(i int, c *node.Config)
 	// Secure makes the nodes use TLS, and refuse plain connections. Client and EtcdConfig then have all rights; TLS returns the credentials of a user.
 	Secure bool
 	// Log is the minimum level of the nodes' logs. Default: slog.LevelInfo.
@@ -78,8 +77,8 @@ func (c *Config) Validate() error {
 	return nil
 }
 
-// Cluster is a set of nodes that run until the test ends. Its methods fail the test on errors. Like testing.TB.FailNow, they must be called from the
-// test's goroutine.
+// Cluster is a set of nodes, named db1, db2 and so on, that run until the test ends. Its methods fail the test on errors. Like testing.TB.FailNow, they must
+// be called from the test's goroutine.
 type Cluster struct {
 	t     testing.TB
 	nodes []*member
@@ -144,13 +143,11 @@ func (c *Cluster) configure(cfg *Config, dir string) {
 	}
 	for _, m := range c.nodes {
 		m.cfg = node.Config{
+			Name:        fmt.Sprint("db", m.i+1),
 			Version:     base.Release,
 			Logger:      slog.New(slog.NewTextHandler(m.log, &slog.HandlerOptions{Level: cfg.Log})),
 			StopTimeout: stepTimeout,
 			Security:    security,
-		}
-		if cfg.Change != nil {
-			cfg.Change(m.i, &m.cfg)
 		}
 		m.cfg.StoreDir = fmt.Sprintf("%s/node%d", dir, m.i)
 		m.cfg.Listen, m.cfg.Advertise = m.addr, m.addr
@@ -187,6 +184,9 @@ func (c *Cluster) Endpoints() (out []string) {
 	}
 	return out
 }
+
+// Store returns the store directory of node i (from 0). For a secure cluster, cairn --host accepts it.
+func (c *Cluster) Store(i int) string { return c.nodes[i].cfg.StoreDir }
 
 // Client returns the cluster's client, which all calls share. It is closed when the test ends.
 func (c *Cluster) Client() *client.Client {

@@ -15,14 +15,50 @@ import (
 // Any node can execute the administrative calls below. They take several steps. If the response is lost or the node fails halfway, the result is
 // Ambiguous; a repeated call then continues where the first one stopped.
 
+// KeyspaceInfo describes a keyspace or a shard group.
+type KeyspaceInfo struct {
+	Name string
+	ID   uint64 // differs if it is created again under the same name
+}
+
+// ShardGroupOptions configures a new shard group. Only Shards is required. For placement constraints, use cairn shard-group create or cairn policy set.
+type ShardGroupOptions struct {
+	Shards   uint32 // cannot be changed later
+	Replicas uint32 // copies of each shard; 0: the cluster's default
+	// Async lets a leader acknowledge writes alone, so a failover may lose the latest ones.
+	Async bool
+	// DatabaseElects is for a database that elects its own leaders. See package shard.
+	DatabaseElects bool
+}
+
 // CreateKeyspace creates a keyspace, and returns when it is usable. A single keyspace always has one range, with revisions as in etcd.
-func (c *Client) CreateKeyspace(ctx context.Context, name string, single bool) (*metapb.KeyspaceRecord, error) {
+func (c *Client) CreateKeyspace(ctx context.Context, name string, single bool) (KeyspaceInfo, error) {
+	return c.create(ctx, &clusterpb.CreateKeyspaceRequest{Name: name, Single: single})
+}
+
+// CreateShardGroup creates the shards of a database, and returns when they exist. They get leaders as soon as nodes with storage for the group run. If the
+// group exists, the error has the gRPC code AlreadyExists. The cluster refuses a number of replicas that its present nodes cannot hold.
+func (c *Client) CreateShardGroup(ctx context.Context, name string, o ShardGroupOptions) (KeyspaceInfo, error) {
+	req := &clusterpb.CreateKeyspaceRequest{Name: name, ShardGroup: &metapb.ShardGroup{Shards: o.Shards}}
+	if o.Replicas != 0 {
+		req.Placement = &metapb.PlacementPolicy{Replicas: o.Replicas}
+	}
+	if o.Async {
+		req.ShardGroup.Acks = metapb.ShardAcks_SHARD_ACKS_ASYNC
+	}
+	if o.DatabaseElects {
+		req.ShardGroup.Election = metapb.ShardElection_SHARD_ELECTION_DATABASE
+	}
+	return c.create(ctx, req)
+}
+
+func (c *Client) create(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (KeyspaceInfo, error) {
 	var resp *clusterpb.CreateKeyspaceResponse
 	err := c.callAnyNode(ctx, writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-		resp, err = s.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: name, Single: single}, opts...)
+		resp, err = s.CreateKeyspace(ctx, req, opts...)
 		return err
 	})
-	return resp.GetKeyspace(), err
+	return KeyspaceInfo{Name: resp.GetKeyspace().GetName(), ID: resp.GetKeyspace().GetKeyspaceId()}, err
 }
 
 // DropKeyspace deletes a keyspace with all its data, and returns the number of its ranges.
@@ -41,55 +77,28 @@ func (c *Client) DropShardGroup(ctx context.Context, name string, force bool) (s
 	return resp.GetRanges(), err
 }
 
-// ListKeyspaces returns the keyspaces that users created, by name.
-func (c *Client) ListKeyspaces(ctx context.Context) ([]*metapb.KeyspaceRecord, error) {
-	var resp *clusterpb.ListKeyspacesResponse
-	err := c.callAnyNode(ctx, reads, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-		resp, err = s.ListKeyspaces(ctx, &clusterpb.ListKeyspacesRequest{}, opts...)
-		return err
-	})
-	return resp.GetKeyspaces(), err
-}
-
-// ListRanges returns the ranges of a keyspace from the index, which may be slightly stale. An empty name selects all keyspaces.
-func (c *Client) ListRanges(ctx context.Context, keyspace string) ([]*clusterpb.IndexedRange, error) {
-	var resp *clusterpb.ListRangesResponse
-	err := c.callAnyNode(ctx, reads, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-		resp, err = s.ListRanges(ctx, &clusterpb.ListRangesRequest{Keyspace: keyspace}, opts...)
-		return err
-	})
-	return resp.GetRanges(), err
-}
-
 // SplitRange splits the range that contains key. The right part starts at key.
-func (c *Client) SplitRange(ctx context.Context, keyspace, key string) (left, right *metapb.RangeDescriptor, err error) {
+func (c *Client) SplitRange(ctx context.Context, keyspace, key string) (left, right Span, err error) {
 	var resp *clusterpb.SplitRangeResponse
 	err = c.callAnyNode(ctx, writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
 		resp, err = s.SplitRange(ctx, &clusterpb.SplitRangeRequest{Keyspace: keyspace, Key: []byte(key)}, opts...)
 		return err
 	})
-	return resp.GetLeft(), resp.GetRight(), err
+	return spanOf(resp.GetLeft()), spanOf(resp.GetRight()), err
 }
 
 // MergeRange merges the range that contains key with its right neighbour.
-func (c *Client) MergeRange(ctx context.Context, keyspace, key string) (merged *metapb.RangeDescriptor, err error) {
+func (c *Client) MergeRange(ctx context.Context, keyspace, key string) (merged Span, err error) {
 	var resp *clusterpb.MergeRangeResponse
 	err = c.callAnyNode(ctx, writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
 		resp, err = s.MergeRange(ctx, &clusterpb.MergeRangeRequest{Keyspace: keyspace, Key: []byte(key)}, opts...)
 		return err
 	})
-	return resp.GetMerged(), err
+	return spanOf(resp.GetMerged()), err
 }
 
-// CreateShardGroup creates the shards of a database, and returns when they exist. They get leaders as soon as nodes with storage for the group run. placement
-// may be nil. Its Replicas is the number of copies of each shard. The cluster refuses a placement that its present nodes cannot satisfy.
-func (c *Client) CreateShardGroup(ctx context.Context, name string, g *metapb.ShardGroup, placement *metapb.PlacementPolicy) (*metapb.KeyspaceRecord, error) {
-	var resp *clusterpb.CreateKeyspaceResponse
-	err := c.callAnyNode(ctx, writes, func(ctx context.Context, s clusterpb.ClusterClient, opts ...grpc.CallOption) (err error) {
-		resp, err = s.CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: name, ShardGroup: g, Placement: placement}, opts...)
-		return err
-	})
-	return resp.GetKeyspace(), err
+func spanOf(d *metapb.RangeDescriptor) Span {
+	return Span{Start: string(d.GetStart()), End: string(d.GetEnd())}
 }
 
 // callAnyNode calls f for any reachable node, with retries.

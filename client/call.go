@@ -5,10 +5,15 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -146,7 +151,7 @@ func (c *Client) invalidate(keyspace string, loc location, n *conn, err error) {
 	var (
 		unavailable *Unavailable
 		ambiguous   *Ambiguous
-		several     *SeveralRanges
+		several     *base.SeveralRanges
 		none        *NoKeyspace
 	)
 	switch {
@@ -191,7 +196,30 @@ func (c *Client) pickConn(ctx context.Context, loc location, last string) (*conn
 			}
 		}
 	}
-	return nil, &Unavailable{Cause: fmt.Errorf("none of %d nodes is reachable", len(addrs))}
+	return nil, &Unavailable{Cause: fmt.Errorf("none of %d nodes is reachable%s", len(addrs), c.whyUnreachable(ctx, addrs[0]))}
+}
+
+// whyUnreachable returns why the last attempt to connect to a node failed, after a colon, or "". gRPC reveals that only in the error of a call.
+func (c *Client) whyUnreachable(ctx context.Context, addr string) string {
+	n, err := c.conns.acquire(addr)
+	if err != nil {
+		return ""
+	}
+	defer c.conns.release(n)
+	if n.cc.GetState() != connectivity.TransientFailure {
+		return ""
+	}
+	ctx, cancel := context.WithTimeout(ctx, c.cfg.DialTimeout)
+	defer cancel()
+	_, err = healthpb.NewHealthClient(n.cc).Check(ctx, &healthpb.HealthCheckRequest{})
+	if status.Code(err) != codes.Unavailable {
+		return ""
+	}
+	why := fmt.Sprintf(": %s: %s", addr, status.Convert(err).Message())
+	if c.cfg.Credentials.Info().SecurityProtocol == "insecure" && !strings.Contains(why, "while dialing") { // the node accepted the connection, and closed it
+		why += ": if the cluster is secure, set Config.Credentials"
+	}
+	return why
 }
 
 // reach waits until a connection is ready, for at most the dial timeout.

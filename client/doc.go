@@ -30,9 +30,8 @@
 //   - *Ambiguous: the write may or may not have taken effect, and may still do so. The client never resends it. Read the key and decide, or use a
 //     transaction whose comparisons make a repetition harmless.
 //   - *Unavailable: the write had no effect. The client retried until the context ended, but no node could execute it.
-//   - any other error: the write was rejected, and had no effect. ErrCompacted, ErrFutureRevision, *NoKeyspace, *SeveralRanges (it lists the ranges)
-//     and *Throttled (it has the time to wait; the client has retried until the context ended) have their own types; others are etcd errors
-//     (rpctypes.EtcdError) or a gRPC status.
+//   - any other error: the write was rejected, and had no effect. ErrCompacted, ErrFutureRevision, *NoKeyspace and *Throttled (it has the time
+//     to wait; the client has retried until the context ended) have their own types; others are etcd errors (rpctypes.EtcdError) or a gRPC status.
 //
 // Reads have no effect. The client retries them on other nodes until the context ends, so they are never Ambiguous. If the context ended a call,
 // errors.Is also finds context.DeadlineExceeded or context.Canceled in the error.

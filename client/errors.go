@@ -12,10 +12,6 @@ import (
 // Ambiguous reports that a write may or may not have taken effect, and may still do so. Cause is the reason why the response was lost.
 type Ambiguous = base.Ambiguous
 
-// SeveralRanges reports that a write was rejected because its keys are in more than one range. Descriptors are those of the first key's range and of
-// known ranges after it. Only a cluster that has not been finalized at version 0.2 returns it.
-type SeveralRanges = base.SeveralRanges
-
 // Throttled reports that a node was overloaded and did not execute the request. Retry after RetryAfter.
 type Throttled = base.Throttled
 

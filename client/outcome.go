@@ -62,7 +62,7 @@ func nodeError(f *clusterpb.Failure, st *status.Status, e effect) error {
 	case clusterpb.FailureKind_FAILURE_KIND_REFUSED:
 		return cause
 	case clusterpb.FailureKind_FAILURE_KIND_SEVERAL_RANGES:
-		return &SeveralRanges{Descriptors: f.Ranges}
+		return &base.SeveralRanges{Descriptors: f.Ranges}
 	case clusterpb.FailureKind_FAILURE_KIND_NO_KEYSPACE:
 		return &NoKeyspace{Name: f.Keyspace}
 	}

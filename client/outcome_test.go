@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
 )
 
@@ -86,7 +87,7 @@ func TestOutcomeKeepsDetails(t *testing.T) {
 	}
 	ds := []*metapb.RangeDescriptor{{RangeId: 7, End: []byte("k")}, {RangeId: 8, Start: []byte("k")}}
 	err = outcome(nodeFailure(codes.FailedPrecondition, "x", &clusterpb.Failure{Kind: clusterpb.FailureKind_FAILURE_KIND_SEVERAL_RANGES, Ranges: ds}), true, writes)
-	var several *SeveralRanges
+	var several *base.SeveralRanges
 	if !errors.As(err, &several) || len(several.Descriptors) != 2 || several.Descriptors[1].RangeId != 8 {
 		t.Errorf("several ranges: got %v, want both descriptors", err)
 	}

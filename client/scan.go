@@ -81,7 +81,7 @@ func (s *scan) run(ctx context.Context) error {
 func (s *scan) chooseRevision(ctx context.Context) error {
 	all := &pb.Compare{Key: s.next, RangeEnd: s.end, Target: pb.Compare_CREATE, Result: pb.Compare_LESS, TargetUnion: &pb.Compare_CreateRevision{}}
 	r, err := s.kv.Txn(ctx, Txn{If: []*pb.Compare{all}})
-	var several *SeveralRanges
+	var several *base.SeveralRanges
 	switch {
 	case err == nil:
 		s.o.Revision = r.Revision

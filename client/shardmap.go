@@ -7,6 +7,8 @@ import (
 	"hash/fnv"
 	"sync"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -49,7 +51,7 @@ func ShardOf(key string, n int) shard.ID {
 	return shard.ID(h.Sum32() % uint32(n))
 }
 
-// ShardMap returns the map of a shard group. The caller must close it.
+// ShardMap returns the map of a shard group. The caller must close it. In a secure cluster, the user needs the role viewer.
 //
 // If cache is not empty, the map is saved in that file, which processes may share. If the file has a map of the group, ShardMap returns it without
 // contacting the cluster, and fetches the changes in the background.
@@ -60,6 +62,9 @@ func (c *Client) ShardMap(ctx context.Context, group, cache string) (*ShardMap, 
 		err := m.load(ctx)
 		if err == nil {
 			_, err = m.loadEndpoints(ctx)
+		}
+		if errors.Is(err, rpctypes.ErrPermissionDenied) {
+			err = fmt.Errorf("%w: the map needs the role viewer: an admin grants it with cairn user grant USER --role viewer", err)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("shard group %s: %w", group, err)

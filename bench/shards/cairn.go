@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/bench/peer"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
@@ -73,7 +72,7 @@ func (m *cairnManager) command(ctx context.Context, args ...string) (string, err
 }
 
 func (m *cairnManager) create(ctx context.Context) (shardkv.Routes, error) {
-	if _, err := m.client.CreateShardGroup(ctx, group, &metapb.ShardGroup{Shards: uint32(m.shards)}, nil); err != nil {
+	if _, err := m.client.CreateShardGroup(ctx, group, client.ShardGroupOptions{Shards: uint32(m.shards)}); err != nil {
 		return nil, err
 	}
 	routes, err := m.client.ShardMap(ctx, group, "")

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"fmt"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -12,16 +11,14 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/cairntest"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/pki"
 )
 
-// startSecure starts a secure cluster, and returns the configurations of its nodes, which are named db1, db2, and so on.
-func startSecure(t *testing.T, nodes int) (*cairntest.Cluster, []*node.Config) {
-	cfgs := make([]*node.Config, nodes)
-	change := func(i int, c *node.Config) { cfgs[i], c.Name = c, fmt.Sprint("db", i+1) }
-	return cairntest.StartConfig(t, cairntest.Config{Nodes: nodes, Secure: true, Change: change}), cfgs
+func startSecure(t *testing.T, nodes int) *cairntest.Cluster {
+	return cairntest.StartConfig(t, cairntest.Config{Nodes: nodes, Secure: true})
 }
 
 // awaitOutput repeats a command until its output or its errors have a text.
@@ -38,18 +35,18 @@ func awaitOutput(t *testing.T, text string, args ...string) {
 }
 
 func TestRecoverPlanNeedsNoCertificate(t *testing.T) {
-	cluster, cfgs := startSecure(t, 3)
+	cluster := startSecure(t, 3)
 	cluster.Kill(2)
 	plan := filepath.Join(t.TempDir(), "plan.json")
-	awaitOutput(t, "nothing to recover", "recover", "plan", plan, "--lost", "db3", "--host", cfgs[0].StoreDir)
+	awaitOutput(t, "nothing to recover", "recover", "plan", plan, "--lost", "db3", "--host", cluster.Store(0))
 }
 
 func TestSecureCommandsNameNextStep(t *testing.T) {
-	cluster, cfgs := startSecure(t, 1)
+	cluster := startSecure(t, 1)
 	certs := t.TempDir()
-	awaitOutput(t, "user app has no role", "cert", "create", "app", "--out", certs, "--host", cfgs[0].StoreDir)
+	awaitOutput(t, "user app has no role", "cert", "create", "app", "--out", certs, "--host", cluster.Store(0))
 	awaitOutput(t, "needs the role admin", "snapshot", "save", filepath.Join(t.TempDir(), "snap"), "--host", cluster.Endpoints()[0], "--certs", certs)
-	awaitOutput(t, "cairn cert create, before 2", "ca", "rotate", "--host", cfgs[0].StoreDir)
+	awaitOutput(t, "cairn cert create, before 2", "ca", "rotate", "--host", cluster.Store(0))
 }
 
 // awaitLog runs a node until its log has all texts, and returns the log.
@@ -81,11 +78,9 @@ func awaitLog(t *testing.T, cfg node.Config, texts ...string) string {
 }
 
 func TestNodeWarnsOfAnotherCluster(t *testing.T) {
-	right, _ := startSecure(t, 1)
-	wrong, cfgs := startSecure(t, 1)
+	right, wrong := startSecure(t, 1), startSecure(t, 1)
 	wrong.Kill(0)
-	cfg := *cfgs[0]
-	cfg.Join, cfg.BootstrapExpect, cfg.ReplaceLost = right.Endpoints(), 0, true
+	cfg := node.Config{Name: "db1", Version: base.Release, StoreDir: wrong.Store(0), Join: right.Endpoints(), ReplaceLost: true}
 	awaitLog(t, cfg, "--replace-lost is ignored", "are not in this store's cluster")
 
 	cfg.StoreDir, cfg.Security.Token = t.TempDir(), pki.NewToken().Text()

@@ -147,10 +147,10 @@ func (c *cluster) awaitReplicated() {
 	})
 }
 
-func (c *cluster) create(g *metapb.ShardGroup) {
+func (c *cluster) create(g client.ShardGroupOptions) {
 	c.t.Helper()
 	g.Shards = 1
-	_, err := c.client.CreateShardGroup(c.ctx, group, g, nil)
+	_, err := c.client.CreateShardGroup(c.ctx, group, g)
 	c.check(err)
 }
 

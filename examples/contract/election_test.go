@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -166,7 +167,7 @@ func TestCairnFollowsElectionsOfTheDatabase(t *testing.T) {
 		}
 	}()
 	agree := func() bool { return db.matches(c.shard()) }
-	c.create(&metapb.ShardGroup{Election: metapb.ShardElection_SHARD_ELECTION_DATABASE})
+	c.create(client.ShardGroupOptions{DatabaseElects: true})
 	c.await("the index has the first leader", agree)
 	c.awaitReplicated()
 

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
 	"github.com/cairndb/cairn/shard"
 )
@@ -131,7 +131,7 @@ func startDatabase(t *testing.T, size int) *database {
 }
 
 // newDatabase returns a database whose only key has the value "first".
-func newDatabase(t *testing.T, size int, g *metapb.ShardGroup) *database {
+func newDatabase(t *testing.T, size int, g client.ShardGroupOptions) *database {
 	d := startDatabase(t, size)
 	d.create(g)
 	d.use(func(kv *shardkv.Client) {

@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -32,7 +33,7 @@ func TestBrokenSuccessorDoesNotLead(t *testing.T) {
 		"lies": func(f *faulty) { f.with(func(f *faults) { f.lie = func(h *shard.Held) { h.Position.Epoch += 1000 } }) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			d := newDatabase(t, 3, &metapb.ShardGroup{})
+			d := newDatabase(t, 3, client.ShardGroupOptions{})
 			before := d.shard()
 			_, followers, _ := d.roles()
 			broken := followers[0]
@@ -66,7 +67,7 @@ func TestCopyThatWasNeverCreatedIsNotLost(t *testing.T) {
 			}
 		})
 	}
-	d.create(&metapb.ShardGroup{})
+	d.create(client.ShardGroupOptions{})
 	d.await("both followers have failed", func() bool { return failed.Load() >= 2 })
 	leader, _, _ := d.roles()
 	d.kill(leader)
@@ -77,7 +78,7 @@ func TestCopyThatWasNeverCreatedIsNotLost(t *testing.T) {
 }
 
 func TestFailedLeaderGivesUpItsEpoch(t *testing.T) {
-	d := newDatabase(t, 3, &metapb.ShardGroup{})
+	d := newDatabase(t, 3, client.ShardGroupOptions{})
 	leader, _, _ := d.roles()
 	led := d.on[leader].with(func(f *faults) { f.report = func(s *shard.Status) { s.Failure = "server crashed" } }).latest
 	led.Notify()
@@ -90,7 +91,7 @@ func TestFailedLeaderGivesUpItsEpoch(t *testing.T) {
 }
 
 func TestRefusedCopyGoesElsewhere(t *testing.T) {
-	d := newDatabase(t, 5, &metapb.ShardGroup{})
+	d := newDatabase(t, 5, client.ShardGroupOptions{})
 	_, _, spares := d.roles()
 	var refuser atomic.Pointer[node] // the planner's first choice
 	for _, n := range spares {
@@ -114,7 +115,7 @@ func TestRefusedCopyGoesElsewhere(t *testing.T) {
 }
 
 func TestCopyingShowsProgressAndPausesForSlowClients(t *testing.T) {
-	d := newDatabase(t, 4, &metapb.ShardGroup{})
+	d := newDatabase(t, 4, client.ShardGroupOptions{})
 	leader, followers, spares := d.roles()
 	for _, f := range d.on {
 		f.with(func(f *faults) {
@@ -150,7 +151,7 @@ func TestCopyingShowsProgressAndPausesForSlowClients(t *testing.T) {
 }
 
 func TestPausedShardKeepsItsLeader(t *testing.T) {
-	d := newDatabase(t, 3, &metapb.ShardGroup{})
+	d := newDatabase(t, 3, client.ShardGroupOptions{})
 	pause := func(paused bool) {
 		d.await("the setting is changed", func() bool {
 			_, err := d.admin().ChangeShard(d.ctx, &clusterpb.ChangeShardRequest{Group: group, Paused: &paused})
@@ -173,7 +174,7 @@ func TestPausedShardKeepsItsLeader(t *testing.T) {
 }
 
 func TestLostMajorityWaitsForOperator(t *testing.T) {
-	d := newDatabase(t, 3, &metapb.ShardGroup{})
+	d := newDatabase(t, 3, client.ShardGroupOptions{})
 	accept := &clusterpb.ChangeShardRequest{Group: group, AcceptLoss: new(true)}
 	if _, err := d.admin().ChangeShard(d.ctx, accept); status.Code(err) != codes.FailedPrecondition {
 		t.Fatalf("accepting the loss of a healthy shard: got %v, want a refusal", err)
@@ -194,7 +195,7 @@ func TestLostMajorityWaitsForOperator(t *testing.T) {
 }
 
 func TestAsyncFailoverReportsPossibleLoss(t *testing.T) {
-	d := newDatabase(t, 3, &metapb.ShardGroup{Acks: metapb.ShardAcks_SHARD_ACKS_ASYNC})
+	d := newDatabase(t, 3, client.ShardGroupOptions{Async: true})
 	leader, _, _ := d.roles()
 	if !d.on[leader].with(nil).latest.Async {
 		t.Error("the storage does not know that its group is async")
@@ -204,7 +205,7 @@ func TestAsyncFailoverReportsPossibleLoss(t *testing.T) {
 }
 
 func TestOnlyClaimedDataIsDeleted(t *testing.T) {
-	d := newDatabase(t, 4, &metapb.ShardGroup{})
+	d := newDatabase(t, 4, client.ShardGroupOptions{})
 	leader, followers, spares := d.roles()
 	n := followers[1]
 	const unknown = 77
@@ -224,12 +225,12 @@ func TestOnlyClaimedDataIsDeleted(t *testing.T) {
 }
 
 func TestRecreatedGroupStartsEmpty(t *testing.T) {
-	d := newDatabase(t, 3, &metapb.ShardGroup{})
+	d := newDatabase(t, 3, client.ShardGroupOptions{})
 	slow := d.on[d.nodes[0]]
 	slow.fail("Drop", "not now")
 	_, err := d.admin().DropKeyspace(d.ctx, &clusterpb.DropKeyspaceRequest{Name: group, Force: true})
 	d.check(err)
-	d.create(&metapb.ShardGroup{})
+	d.create(client.ShardGroupOptions{})
 	d.expect("")
 	slow.with(func(f *faults) { f.before = nil })
 	d.awaitReplicated()

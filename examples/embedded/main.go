@@ -18,7 +18,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/cairndb/cairn"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
 )
@@ -81,7 +80,7 @@ func run(ctx context.Context, dir string) error {
 		return err
 	}
 	defer c.Close()
-	if _, err := c.CreateShardGroup(ctx, "orders", &metapb.ShardGroup{Shards: 12}, nil); err != nil {
+	if _, err := c.CreateShardGroup(ctx, "orders", client.ShardGroupOptions{Shards: 12}); err != nil {
 		return err
 	}
 	routes, err := c.ShardMap(ctx, "orders", "")

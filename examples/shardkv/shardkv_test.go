@@ -102,7 +102,7 @@ func startDatabase(t *testing.T, n int, shards uint32) ([]*process, *shardkv.Cli
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = c.Close() })
-	if _, err := c.CreateShardGroup(ctx, "orders", &metapb.ShardGroup{Shards: shards}, nil); err != nil {
+	if _, err := c.CreateShardGroup(ctx, "orders", client.ShardGroupOptions{Shards: shards}); err != nil {
 		t.Fatal(err)
 	}
 	m, err := c.ShardMap(ctx, "orders", "")

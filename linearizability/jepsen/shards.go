@@ -11,7 +11,6 @@ import (
 	"strings"
 
 	"github.com/cairndb/cairn/api/clusterpb"
-	"github.com/cairndb/cairn/api/metapb"
 	goclient "github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
 	"github.com/cairndb/cairn/internal/base"
@@ -132,14 +131,14 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 	if g.cairn, err = goclient.New(goclient.Config{Endpoints: endpoints(c), DialTimeout: dialTimeout}); err != nil {
 		return err
 	}
-	record, err := g.cairn.CreateShardGroup(ctx, groupName, &metapb.ShardGroup{Shards: uint32(len(g.shards))}, nil)
+	record, err := g.cairn.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{Shards: uint32(len(g.shards))})
 	if err == nil {
 		g.routes, err = g.cairn.ShardMap(ctx, groupName, "")
 	}
 	if err != nil {
 		return errors.Join(err, g.cairn.Close())
 	}
-	g.id, c.group = base.KeyspaceID(record.KeyspaceId), g
+	g.id, c.group = base.KeyspaceID(record.ID), g
 	if cfg.Database != Postgres {
 		g.kv = shardkvClient{shardkv.NewClient(g.routes), shardkv.NewClient(&staleRoutes{ShardMap: g.routes})}
 	} else if err := c.connectPostgres(ctx, cfg.Flaw); err != nil {

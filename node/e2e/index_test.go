@@ -21,7 +21,7 @@ func TestIndexInRanges(t *testing.T) {
 	cl := c.goClient()
 	rec, err := cl.CreateKeyspace(ctx, "shards", false)
 	mustDo(t, err)
-	ks := base.KeyspaceID(rec.KeyspaceId)
+	ks := base.KeyspaceID(rec.ID)
 	cutHere := func(keyspace, key string) {
 		t.Helper()
 		if _, _, err := cl.SplitRange(ctx, keyspace, key); err != nil {
