@@ -10,7 +10,7 @@
 //	if err != nil {
 //		return err
 //	}
-//	defer node.Stop(ctx)
+//	defer node.Stop(context.Background())
 //
 // Package shard has the contract for your storage, package client the API for everything else. examples/shardkv is a complete database.
 package cairn
@@ -19,10 +19,12 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"iter"
 	"log/slog"
 	"maps"
 	"net"
+	"regexp"
 	"slices"
 
 	"google.golang.org/grpc/credentials"
@@ -71,7 +73,7 @@ type Config struct {
 	// Documents maps the names of configuration documents to their receivers. The storage of a shard group needs no entry: see ShardGroup.Document.
 	Documents map[string]shard.Configurable
 	// Restart is called when a rolling restart reaches this node. It must not block: arrange for Stop to be called, and for the process to start again. Without it,
-	// cairn restart fails before it changes anything.
+	// the operation that cairn restart starts fails before it changes anything.
 	Restart func()
 	// ReplaceLost lets a node with an empty Store retire the previous node at its address, whose store is lost.
 	ReplaceLost bool
@@ -79,7 +81,7 @@ type Config struct {
 	UnsafeTesting bool
 	// OTLPEndpoint is the URL of an OpenTelemetry collector that gets the node's traces over HTTP. Default: no traces. See docs/monitoring.md.
 	OTLPEndpoint string
-	// Logger receives the node's log. Default: none.
+	// Logger receives the node's log, including why Start is waiting. Default: none.
 	Logger *slog.Logger
 }
 
@@ -97,8 +99,17 @@ type ShardGroup struct {
 // Node is a running node.
 type Node struct{ n *node.Node }
 
-// Start starts a node, and returns when it is a member of its cluster and serves, or with an error when ctx ends.
+// Start starts a node, and returns when it is a member of its cluster and serves. If ctx ends earlier, the error says what the node was waiting for. Cairn may
+// call the storage before Start returns, so the database must already accept connections of its other nodes.
 func Start(ctx context.Context, cfg Config) (*Node, error) {
+	n, err := start(ctx, cfg)
+	if err != nil {
+		return nil, startError{err}
+	}
+	return n, nil
+}
+
+func start(ctx context.Context, cfg Config) (*Node, error) {
 	locality, err := node.ParseLocality(cfg.Locality)
 	if err != nil {
 		return nil, err
@@ -143,7 +154,7 @@ func Start(ctx context.Context, cfg Config) (*Node, error) {
 		return &Node{n}, nil
 	case err = <-n.Fatal():
 	case <-ctx.Done():
-		err = ctx.Err()
+		err = fmt.Errorf("%w: %v", ctx.Err(), n.NotMember())
 	}
 	_ = n.Stop(context.Background()) // the first error counts
 	return nil, err
@@ -155,7 +166,8 @@ func (n *Node) Credentials() credentials.TransportCredentials { return n.n.Crede
 // Fatal returns a channel that receives at most one error. After it the node serves nothing, none of its copies leads, and it should be stopped.
 func (n *Node) Fatal() <-chan error { return n.n.Fatal() }
 
-// Stop hands the leadership of all shards over, then stops the node. It takes at most until ctx ends, and a few seconds after that.
+// Stop hands the leadership of all shards over, then stops the node. It takes at most until ctx ends, and a few seconds after that. With a context
+// that has already ended, it hands nothing over.
 func (n *Node) Stop(ctx context.Context) error { return n.n.Stop(ctx) }
 
 // WatchConfig yields the settings that this node has for a document, and then each change, until ctx ends or the node stops. It may skip versions, and does not
@@ -169,6 +181,29 @@ func (n *Node) WatchConfig(ctx context.Context, document string) iter.Seq[shard.
 			return nil
 		})
 	}
+}
+
+// startError names the fields of Config, where the node's error names the flags of cairn start.
+type startError struct{ cause error }
+
+var (
+	flagPattern = regexp.MustCompile(`--[a-z-]+|CAIRN_TOKEN`)
+	fieldOfFlag = map[string]string{
+		"--store": "Store", "--name": "Name", "--listen": "Listen", "--advertise": "Advertise", "--join": "Join", "--bootstrap-expect": "BootstrapExpect",
+		"CAIRN_TOKEN": "Token", "--insecure": "Insecure", "--san": "Hosts", "--cert": "CertFile", "--key": "KeyFile", "--client-ca": "ClientCAFile",
+		"--locality": "Locality", "--attribute": "Attributes", "--replace-lost": "ReplaceLost", "--otlp-endpoint": "OTLPEndpoint",
+	}
+)
+
+func (e startError) Unwrap() error { return e.cause }
+
+func (e startError) Error() string {
+	return flagPattern.ReplaceAllStringFunc(e.cause.Error(), func(flag string) string {
+		if field, ok := fieldOfFlag[flag]; ok {
+			return "Config." + field
+		}
+		return flag
+	})
 }
 
 // restarter implements delivery.Process. Cairn is upgraded together with the program that embeds it, so there are no other binaries.

@@ -3,11 +3,14 @@ package cairn_test
 import (
 	"context"
 	"errors"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/cairndb/cairn"
+	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/node/pki"
 )
 
 // A node that names one member must wait for it. If it created a second cluster instead, its database would split.
@@ -20,5 +23,31 @@ func TestLaterNodeCreatesNoCluster(t *testing.T) {
 	}
 	if !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("got error %v, want the node to wait until the deadline", err)
+	}
+}
+
+func TestStartErrorNamesFields(t *testing.T) {
+	_, err := cairn.Start(t.Context(), cairn.Config{Listen: freeport.Address(t)})
+	if err == nil || !strings.Contains(err.Error(), "set Config.Store") {
+		t.Errorf("got error %v, want one that names Config.Store", err)
+	}
+}
+
+func TestProcessConnectsAsItsNode(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	address := freeport.Address(t)
+	n, err := cairn.Start(ctx, cairn.Config{Store: t.TempDir(), Listen: address, Token: pki.NewToken().Text()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer n.Stop(ctx)
+	c, err := client.New(client.Config{Endpoints: []string{address}, Credentials: n.Credentials()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	if _, _, err := c.Get(ctx, "key"); err != nil {
+		t.Error(err)
 	}
 }

@@ -355,6 +355,9 @@ func (n *Node) awaitReady() {
 // Ready returns a channel that is closed when the node has joined its cluster and serves its APIs.
 func (n *Node) Ready() <-chan struct{} { return n.ready }
 
+// NotMember returns why the node has not joined its cluster yet. Call it only after Start, and before Ready.
+func (n *Node) NotMember() error { return n.joiner.NotMember() }
+
 // Delivery returns the settings of this node. Call it only after Ready.
 func (n *Node) Delivery() *delivery.Delivery { return n.member.Load().delivery }
 
