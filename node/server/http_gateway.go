@@ -30,12 +30,7 @@ func newGateway(cfg *HTTPConfig) (http.Handler, error) {
 			UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
 		}}}),
 		runtime.WithMetadata(cfg.keyspace),
-		runtime.WithIncomingHeaderMatcher(func(name string) (string, bool) {
-			if strings.EqualFold(name, tracing.ParentHeader) {
-				return name, true
-			}
-			return runtime.DefaultHeaderMatcher(name)
-		}),
+		runtime.WithIncomingHeaderMatcher(metadataKey),
 	)
 	for _, register := range []func(context.Context, *runtime.ServeMux, *grpc.ClientConn) error{
 		gw.RegisterKVHandler, gw.RegisterWatchHandler, gw.RegisterLeaseHandler, gw.RegisterClusterHandler, gw.RegisterMaintenanceHandler,
@@ -46,6 +41,12 @@ func newGateway(cfg *HTTPConfig) (http.Handler, error) {
 		}
 	}
 	return mux, nil
+}
+
+// metadataKey returns the key under which a header of a request is passed to its call, if it is. As with etcd, the prefix Grpc-Metadata- passes any key.
+func metadataKey(header string) (string, bool) {
+	key, prefixed := strings.CutPrefix(strings.ToLower(header), "grpc-metadata-")
+	return key, prefixed || key == base.KeyspaceHeader || key == tracing.ParentHeader
 }
 
 // marshaler reports malformed requests to a body that is a rejecter. On a stream the gateway only logs them, and reads no more.
@@ -71,9 +72,9 @@ func (m *marshaler) NewDecoder(r io.Reader) runtime.Decoder {
 }
 
 // keyspace selects the keyspace of a request from a client that connected to an address bound to one. The client may select another with the
-// header Grpc-Metadata-Cairn-Keyspace.
+// header Cairn-Keyspace.
 func (c *HTTPConfig) keyspace(_ context.Context, r *http.Request) metadata.MD {
-	if r.Header.Get(runtime.MetadataHeaderPrefix+base.KeyspaceHeader) != "" {
+	if r.Header.Get(base.KeyspaceHeader) != "" || r.Header.Get(runtime.MetadataHeaderPrefix+base.KeyspaceHeader) != "" {
 		return nil
 	}
 	if at, ok := r.Context().Value(http.LocalAddrContextKey).(*net.TCPAddr); ok {

@@ -223,11 +223,14 @@ func TestGatewayKeyspace(t *testing.T) {
 		port   int
 		header string
 		want   string
-	}{{6, "", ""}, {7, "", "shards"}, {7, "mine", "mine"}, {6, "mine", "mine"}} {
+	}{
+		{6, "", ""}, {7, "", "shards"},
+		{7, "Grpc-Metadata-Cairn-Keyspace", "mine"}, {6, "Grpc-Metadata-Cairn-Keyspace", "mine"}, {7, "Cairn-Keyspace", "mine"}, {6, "Cairn-Keyspace", "mine"},
+	} {
 		r := httptest.NewRequest(http.MethodPost, "/v3/kv/range", strings.NewReader(`{"key":"Zm9v"}`))
 		r = r.WithContext(context.WithValue(r.Context(), http.LocalAddrContextKey, &net.TCPAddr{Port: c.port}))
 		if c.header != "" {
-			r.Header.Set("Grpc-Metadata-Cairn-Keyspace", c.header)
+			r.Header.Set(c.header, "mine")
 		}
 		n.keyspaces = nil
 		if code, body := respond(h, r); code != http.StatusOK {
