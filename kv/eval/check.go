@@ -54,6 +54,9 @@ func CheckTxn(r *pb.TxnRequest, l Limits) error {
 	if err := checkTxn(r, l.MaxTxnOps); err != nil {
 		return err
 	}
+	if countScans(r) > 3*l.MaxTxnOps { // as many as a transaction without nested ones can have
+		return rpctypes.ErrGRPCTooManyOps
+	}
 	// Count the operations first, because finding overlaps costs more.
 	for _, ops := range [][]*pb.RequestOp{r.GetSuccess(), r.GetFailure()} {
 		if _, err := checkOverlaps(ops); err != nil {
@@ -111,6 +114,26 @@ func checkTxn(r *pb.TxnRequest, most int) error {
 		}
 	}
 	return nil
+}
+
+// countScans returns how many comparisons and operations have a range end, in all branches. Each may scan a whole range, on every replica, and checkTxn
+// admits tens of thousands in nested transactions.
+func countScans(r *pb.TxnRequest) (n int) {
+	for _, c := range r.GetCompare() {
+		if len(c.GetRangeEnd()) > 0 {
+			n++
+		}
+	}
+	for _, ops := range [][]*pb.RequestOp{r.GetSuccess(), r.GetFailure()} {
+		for _, op := range ops {
+			if nested := op.GetRequestTxn(); nested != nil {
+				n += countScans(nested)
+			} else if len(op.GetRequestRange().GetRangeEnd()) > 0 || len(op.GetRequestDeleteRange().GetRangeEnd()) > 0 {
+				n++
+			}
+		}
+	}
+	return n
 }
 
 func checkOp(op *pb.RequestOp, most int) error {

@@ -92,6 +92,8 @@ type Env struct {
 
 	// WantResponse is false if no client waits for the response. Data that only the response needs is then not read.
 	WantResponse bool
+	// ResponseTooLarge is set by a transaction whose reads exceed MaxTxnReadBytes. Its writes are complete, but its response must be discarded.
+	ResponseTooLarge bool
 
 	// Events, if not nil, receives the changes in order: the final version of each key that a command wrote. With WantPrev each event includes
 	// the previous version, which may cost a put an engine lookup.

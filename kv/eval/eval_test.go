@@ -41,6 +41,12 @@ func repeat[T any](n int, make func(i int) T) (all []T) {
 func TestCheckEnforcesLimits(t *testing.T) {
 	one := func(int) *pb.RequestOp { return read("k") }
 	compare := func(int) *pb.Compare { return &pb.Compare{Key: []byte("k")} }
+	scans := func(n int) []*pb.RequestOp { // 8 in each operation
+		scan := func(int) *pb.Compare { return &pb.Compare{Key: []byte("a"), RangeEnd: []byte("z")} }
+		return repeat(n, func(int) *pb.RequestOp {
+			return &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Compare: repeat(8, scan)}}}
+		})
+	}
 	limits := eval.Limits{MaxTxnOps: 4, MaxRequestBytes: 100}
 	large := &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 100)}
 	fits := &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 90)}
@@ -52,6 +58,8 @@ func TestCheckEnforcesLimits(t *testing.T) {
 		"too many operations on failure":        {eval.CheckTxn(&pb.TxnRequest{Failure: repeat(5, one)}, limits), rpctypes.ErrGRPCTooManyOps},
 		"nested txn within the remaining limit": {eval.CheckTxn(&pb.TxnRequest{Success: []*pb.RequestOp{nest(repeat(3, one)...)}}, limits), nil},
 		"nested txn above the remaining limit":  {eval.CheckTxn(&pb.TxnRequest{Success: []*pb.RequestOp{nest(repeat(4, one)...)}}, limits), rpctypes.ErrGRPCTooManyOps},
+		"most scans":                            {eval.CheckTxn(&pb.TxnRequest{Success: scans(3 * eval.MaxTxnOps / 8)}, eval.DefaultLimits()), nil},
+		"too many scans in nested txns":         {eval.CheckTxn(&pb.TxnRequest{Success: scans(3*eval.MaxTxnOps/8 + 1)}, eval.DefaultLimits()), rpctypes.ErrGRPCTooManyOps},
 		"number is checked before keys":         {eval.CheckTxn(&pb.TxnRequest{Compare: repeat(5, func(int) *pb.Compare { return &pb.Compare{} })}, limits), rpctypes.ErrGRPCTooManyOps},
 		"largest put":                           {eval.CheckPut(fits, limits), nil},
 		"put too large":                         {eval.CheckPut(large, limits), rpctypes.ErrGRPCRequestTooLarge},

@@ -8,6 +8,9 @@ const (
 	MaxRequestBytes = 1536 * 1024
 	// MaxTxnOps limits the operations of a transaction. etcd's default (--max-txn-ops).
 	MaxTxnOps = 128
+	// MaxTxnReadBytes limits the pairs that the reads of a transaction collect in one range, besides those of its last read. A small request could otherwise
+	// ask for the same keys thousands of times. It affects only the response, so replicas may differ in it.
+	MaxTxnReadBytes = 64 << 20
 	// cachedLeases limits the leases of a range whose scope is cached: about a megabyte.
 	cachedLeases = 16 << 10
 	// RevisionLead is how far the ceiling of an intent lies ahead of the clock: room for a thousand writes, and a millisecond, which has usually passed

@@ -15,6 +15,9 @@ import (
 // errNotReadOnly reports a bug in the caller: a transaction that may write must go through the log.
 var errNotReadOnly = errors.New("a transaction that may write was given to ReadTxn")
 
+// ErrResponseTooLarge is the error of a read-only transaction whose reads exceed MaxTxnReadBytes. etcd has none for responses.
+var ErrResponseTooLarge = rpctypes.ErrGRPCRequestTooLarge
+
 // ReadTxn evaluates a read-only transaction. See Range for the requirements on the reader.
 func ReadTxn(r engine.Reader, env *Env, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 	if !IsReadOnly(req) {
@@ -81,8 +84,9 @@ type branch struct {
 // execution runs a transaction in three phases: choose, check, execute.
 type execution struct {
 	*view
-	env *Env
-	w   *write // nil for a read-only transaction
+	env       *Env
+	w         *write // nil for a read-only transaction
+	readBytes int    // of the pairs that its reads have collected
 }
 
 func (x *execution) txn(req *pb.TxnRequest, respond bool) (*pb.TxnResponse, error) {
@@ -206,7 +210,7 @@ func (x *execution) execute(b *branch, respond bool) (*pb.TxnResponse, error) {
 		case *pb.RequestOp_RequestRange:
 			if respond {
 				var a *pb.RangeResponse
-				a, err = x.readRange(r.RequestRange)
+				a, err = x.read(r.RequestRange)
 				answer.Response = &pb.ResponseOp_ResponseRange{ResponseRange: a}
 			}
 		case *pb.RequestOp_RequestPut:
@@ -231,4 +235,20 @@ func (x *execution) execute(b *branch, respond bool) (*pb.TxnResponse, error) {
 		}
 	}
 	return resp, nil
+}
+
+// read executes a read. Above MaxTxnReadBytes a read-only transaction fails. Any other must continue, as it does on the replicas that build no response.
+func (x *execution) read(req *pb.RangeRequest) (*pb.RangeResponse, error) {
+	if x.readBytes > MaxTxnReadBytes {
+		if x.w == nil {
+			return nil, ErrResponseTooLarge
+		}
+		x.env.ResponseTooLarge = true
+		return nil, nil
+	}
+	resp, err := x.readRange(req)
+	for _, kv := range resp.GetKvs() {
+		x.readBytes += PairBytes(kv)
+	}
+	return resp, err
 }

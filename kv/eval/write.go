@@ -31,7 +31,7 @@ type write struct {
 
 func (p *Applier) begin(env *Env) *write {
 	p.find.setBulk(env.Bulk)
-	env.Deferred, env.EventsOmitted = nil, false
+	env.Deferred, env.EventsOmitted, env.ResponseTooLarge = nil, false, false
 	return &write{
 		view: view{find: &p.find, ks: env.Keyspace, current: env.Counters.Revision, compacted: env.Counters.Compacted},
 		p:    p, env: env, next: env.NextRevision(),

@@ -14,6 +14,9 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
+// errResponseTooLarge answers a transaction that was applied. It is ambiguous, because the client cannot learn which branch ran, and must not repeat it.
+var errResponseTooLarge = &base.Ambiguous{Cause: eval.ErrResponseTooLarge}
+
 // evaluate executes a command on the range's keys. It checks the span at this point and not at the proposal, because an earlier log entry may
 // have changed it.
 func (p *pass) evaluate(cmd *kvpb.Command, mine bool) (cmdResult, error) {
@@ -26,6 +29,9 @@ func (p *pass) evaluate(cmd *kvpb.Command, mine bool) (cmdResult, error) {
 	case err == nil:
 		p.update(&env)
 		p.recordIndexWrite(cmd)
+		if env.ResponseTooLarge {
+			return refused(errResponseTooLarge)
+		}
 		return cmdResult{response: response, deferred: env.Deferred}, nil
 	case errors.Is(err, eval.ErrOutOfSpan):
 		return refused(p.moved())

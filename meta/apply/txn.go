@@ -97,7 +97,9 @@ func (p *pass) resolve(c *kvpb.TxnResolve, cmd *kvpb.Command, mine bool) (cmdRes
 		p.intent = nil
 	default:
 		var err error
-		if resp.Responses, err = p.commit(c, cmd, mine); err != nil {
+		if resp.Responses, err = p.commit(c, cmd, mine); err == errResponseTooLarge {
+			return refused(err)
+		} else if err != nil {
 			return cmdResult{}, err
 		}
 	}
@@ -116,6 +118,9 @@ func (p *pass) commit(c *kvpb.TxnResolve, cmd *kvpb.Command, mine bool) (respons
 	}
 	if detach != nil {
 		return nil, p.markDetached(detach.Id)
+	}
+	if env.ResponseTooLarge {
+		return nil, errResponseTooLarge
 	}
 	return proto.Marshal(resp)
 }

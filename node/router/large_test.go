@@ -1,0 +1,52 @@
+package router_test
+
+import (
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/eval"
+)
+
+// A small transaction asks for a large value many times. It gets no response, and its writes are complete.
+func TestResponsesOfTransactionsAreBounded(t *testing.T) {
+	const valueBytes = 1 << 20
+	c, remote := newTxnCluster(t)
+	leader := c.Nodes[1]
+	_, err := leader.Put(c.Context(), sharded, "0", strings.Repeat("v", valueBytes))
+	must(t, err)
+	reads := func(bytes int) []*pb.RequestOp {
+		return slices.Repeat([]*pb.RequestOp{readOp(&pb.RangeRequest{Key: []byte("0")})}, bytes/valueBytes+2)
+	}
+	for _, x := range []struct {
+		name  string
+		via   base.NodeID
+		bytes int
+		key   string // that the transaction writes after its reads; empty: none
+	}{
+		{"read on the leader", leader.ID, eval.MaxTxnReadBytes, ""},
+		{"write on the leader", leader.ID, eval.MaxTxnReadBytes, "0a"},
+		{"write to two ranges", leader.ID, eval.MaxTxnReadBytes, "1a"},
+		{"forwarded read", remote.ID, base.MaxFrameBytes, ""},
+		{"forwarded write", remote.ID, base.MaxFrameBytes, "0b"},
+	} {
+		n, req := c.Nodes[x.via], &pb.TxnRequest{Success: reads(x.bytes)}
+		if x.key == "" {
+			if _, err := n.ReadTxn(c.Context(), sharded, req); !errors.Is(err, eval.ErrResponseTooLarge) {
+				t.Errorf("%s: got %v, want %v", x.name, err, eval.ErrResponseTooLarge)
+			}
+			continue
+		}
+		req.Success = append(req.Success, putOp(x.key, "written"))
+		if _, err := transact(c.Context(), n, req); !errors.As(err, new(*base.Ambiguous)) {
+			t.Errorf("%s: got %v, want an unknown outcome", x.name, err)
+		}
+		if got, err := n.Get(c.Context(), sharded, x.key); got != "written" || err != nil {
+			t.Errorf("%s: got the value %q, %v; want the written one", x.name, got, err)
+		}
+	}
+}
