@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"fmt"
 	"maps"
+	"math"
 	"net"
 	"slices"
 	"sync"
@@ -26,19 +27,39 @@ type identity struct {
 	since  time.Time             // of the connection
 }
 
-// account returns the name under which a connection counts against maxConnections.
-func (id identity) account(raw net.Conn) string {
-	if id.Kind == caller.Anonymous {
-		return "host " + caller.Network(raw.RemoteAddr().String()).String()
+// account is a set of connections with a common limit.
+type account struct {
+	name string
+	most int
+}
+
+// accounts returns those against which a connection counts, if the process may open a number of files.
+func (id identity) accounts(raw net.Conn, files int) []account {
+	own, clients := account{id.String(), min(maxConnections, files/accountShare)}, account{"all clients", files / clientsShare}
+	switch id.Kind {
+	case caller.Node:
+		return []account{{own.name, math.MaxInt}}
+	case caller.Anonymous:
+		own.name = "host " + caller.Network(raw.RemoteAddr().String()).String()
+		return []account{own, {"clients without a certificate", files / anonymousShare}, clients}
 	}
-	return id.String()
+	return []account{own, clients}
+}
+
+// fileLimit returns how many files the process may open.
+func fileLimit() int {
+	limit := syscall.Rlimit{Cur: math.MaxInt32}
+	_ = syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit) // fails only for invalid arguments
+	return int(min(limit.Cur, math.MaxInt32))
 }
 
 // connections holds the TLS connections, so that each can be closed when its credentials end.
 type connections struct {
+	files int // that the process may open
+
 	mu        sync.Mutex
 	open      map[net.Conn]identity
-	count     map[string]int  // of the open ones, by identity.account
+	count     map[string]int  // of the open ones, by the name of an account
 	nodeHosts map[string]bool // hosts at which a node has authenticated since the start
 }
 
@@ -60,12 +81,16 @@ func (c *Credentials) track(raw net.Conn, id identity) error {
 	if s.open == nil {
 		s.open, s.count, s.nodeHosts = make(map[net.Conn]identity), make(map[string]int), make(map[string]bool)
 	}
-	account := id.account(raw)
-	if id.Kind != caller.Node && s.count[account] >= maxConnections {
-		s.mu.Unlock()
-		return fmt.Errorf("%s has %d connections already", account, maxConnections)
+	accounts := id.accounts(raw, s.files)
+	for _, a := range accounts {
+		if s.count[a.name] >= a.most {
+			s.mu.Unlock()
+			return fmt.Errorf("reached the limit of %d connections for %s; the process may open %d files", a.most, a.name, s.files)
+		}
 	}
-	s.count[account]++
+	for _, a := range accounts {
+		s.count[a.name]++
+	}
 	id.since = c.cfg.Now()
 	s.open[raw] = id
 	if id.Kind == caller.Node {
@@ -127,9 +152,10 @@ func (s *connections) forget(raw net.Conn) {
 		return
 	}
 	delete(s.open, raw)
-	account := id.account(raw)
-	if s.count[account]--; s.count[account] == 0 {
-		delete(s.count, account)
+	for _, a := range id.accounts(raw, s.files) {
+		if s.count[a.name]--; s.count[a.name] == 0 {
+			delete(s.count, a.name)
+		}
 	}
 }
 

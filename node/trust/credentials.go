@@ -60,6 +60,7 @@ type view struct {
 // Open reads the credentials in the store's directory. For a new store that is to be secure, it creates the keys.
 func Open(cfg Config) (*Credentials, error) {
 	c := &Credentials{cfg: cfg, token: pki.NewToken(), certified: make(chan struct{}), changed: make(chan struct{}, 1), slots: newSlots()}
+	c.conns.files = fileLimit()
 	c.certify = sync.OnceFunc(func() { close(c.certified) })
 	state, err := c.readState()
 	if err != nil {

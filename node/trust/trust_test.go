@@ -6,12 +6,14 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"fmt"
 	"io"
 	"log/slog"
 	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -368,6 +370,39 @@ func TestStalledHandshakeHoldsNoSharedSlot(t *testing.T) {
 		if got, _ := n.Origin(remoteConn{address: address}); got != want {
 			t.Errorf("%s is counted as %s, want %s", address, got, want)
 		}
+	}
+}
+
+// Strangers leave files for users, and both leave files for nodes and the store.
+func TestConnectionsLeaveFiles(t *testing.T) {
+	ca := newCA(1)
+	n, peer := newNode(t, 1, ca, Options{}), newNode(t, 2, ca, Options{})
+	n.conns.files, n.known = 80, registry{peer.record(0)}
+	open := func(host int, id identity) (accepted int) {
+		for port := range n.conns.files {
+			if n.track(remoteConn{address: fmt.Sprintf("192.0.2.%d:%d", host, port)}, id) == nil {
+				accepted++
+			}
+		}
+		return accepted
+	}
+	user := func(name string) identity {
+		leaf := must(x509.ParseCertificate(issue(ca, pki.UserTemplate(name, time.Now(), time.Hour)).Certificate[0]))
+		return must(userOf(tls.ConnectionState{VerifiedChains: [][]*x509.Certificate{{leaf, ca.Certificate}}}))
+	}
+	got := []int{
+		open(1, identity{}), open(2, identity{}), open(3, identity{}),
+		open(4, user("a")), open(5, user("b")), open(6, user("c")),
+		open(7, identity{Caller: caller.Caller{Kind: caller.Node, Node: 2, Key: string(n.known[0].PublicKey)}}),
+	}
+	if want := []int{10, 10, 0, 10, 10, 0, 80}; !slices.Equal(got, want) {
+		t.Errorf("three hosts, three users and a node have opened %v connections, want %v", got, want)
+	}
+	for raw := range n.conns.open {
+		n.conns.forget(raw)
+	}
+	if len(n.conns.count) > 0 {
+		t.Errorf("without connections, the counts are %v", n.conns.count)
 	}
 }
 
