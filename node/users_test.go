@@ -458,13 +458,16 @@ func TestLimitsAndAudit(t *testing.T) {
 	}
 	app := c.etcd(clientv3.Config{TLS: c.tls(admin, "", 0), Username: "app", Password: passwordOf("app")})
 
-	limit(&accesspb.Limits{Watches: proto.Uint64(1)})
+	limit(&accesspb.Limits{Watches: proto.Uint64(4)})
 	first, cancel := context.WithCancel(ctx)
 	defer cancel()
-	c.wantWatch(app.Watch(first, "a", clientv3.WithCreatedNotify()), "")
+	long := strings.Repeat("k", 1024) // counts as three watches
+	c.wantWatch(app.Watch(ctx, "a", clientv3.WithCreatedNotify()), "")
+	c.wantWatch(app.Watch(first, long, clientv3.WithCreatedNotify()), "")
 	c.wantWatch(app.Watch(ctx, "b", clientv3.WithCreatedNotify()), "too many requests")
+	c.wantWatch(app.Watch(ctx, long, clientv3.WithCreatedNotify()), "too many requests")
 	cancel()
-	c.eventually("room for another watch", func() error { resp := c.next(app.Watch(ctx, "b", clientv3.WithCreatedNotify())); return resp.Err() })
+	c.eventually("room for another watch", func() error { resp := c.next(app.Watch(ctx, long, clientv3.WithCreatedNotify())); return resp.Err() })
 
 	limit(&accesspb.Limits{BytesPerSecond: proto.Uint64(1)})
 	_ = c.do(app, clientv3.OpPut("k", strings.Repeat("secret value", 1000))) // takes the bytes of three hours, whether or not it is repeated
@@ -485,7 +488,7 @@ func TestLimitsAndAudit(t *testing.T) {
 	for _, want := range []string{
 		`KIND_CALLED|local admin|||GrantRole user="alice" role="admin": OK`,
 		`KIND_CALLED|user alice|127.0.0.1|default|UserGrantRole user="app" role="root": OK`,
-		`KIND_CALLED|user alice|127.0.0.1||SetLimits user="app" limits={watches=1}: OK`,
+		`KIND_CALLED|user alice|127.0.0.1||SetLimits user="app" limits={watches=4}: OK`,
 		`KIND_DENIED|user app (password)|127.0.0.1|default|Watch: limit of watches`,
 		`KIND_DENIED|anonymous|127.0.0.1|default|Authenticate name="app": authentication failed`,
 	} {

@@ -89,7 +89,7 @@ func (h *hostFlag) isStore() bool {
 // dial connects to the node. If the node is unreachable, the first call reports it.
 func (h *hostFlag) dial() (*grpc.ClientConn, error) {
 	if err := membership.CheckAddress(h.address); err != nil && !h.isStore() {
-		return nil, &usageError{[]error{fmt.Errorf("--host: %w: give the HOST:PORT of a node", err)}}
+		return nil, &usageError{[]error{fmt.Errorf("--host: %w: give the HOST:PORT of a node, or the path of its store, such as ./store", err)}}
 	}
 	opts := []grpc.DialOption{grpc.WithUnaryInterceptor(markNoResponse)}
 	if h.notice != nil {

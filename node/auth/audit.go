@@ -29,25 +29,37 @@ type audit struct {
 	mu              sync.Mutex
 	calls, refusals allowance
 	recorded        map[refusal]time.Time
-	omitted         int // refusals since the last one that was recorded
+	origins         map[origin]*refusedOrigin
+}
+
+// origin is a caller at a host.
+type origin struct {
+	caller string
+	host   netip.Addr
+}
+
+// refusedOrigin is an origin that has been refused.
+type refusedOrigin struct {
+	records allowance
+	omitted int // refusals since the last one that was recorded
 }
 
 // refusal is what makes refusals the same.
 type refusal struct {
-	caller, method, reason string
-	host                   netip.Addr
+	origin
+	method, request, reason string
 }
 
 // auditedFields lists the fields of requests that a record shows. They name things; all others may hold values or secrets.
 var auditedFields = []protoreflect.Name{
-	"name", "user", "role", "keyspace", "key", "range_end", "perm", "permType", "revision", "ID", "targetID", "action", "alarm", "change", "dry_run", "force",
+	"name", "user", "role", "keyspace", "create_request", "key", "range_end", "perm", "permType", "revision", "ID", "targetID", "action", "alarm", "change", "dry_run", "force",
 	"node_id", "node_ids", "to_node", "range_id", "op_id", "operation", "kind", "nodes", "shard", "group", "hold_micros", "node", "address",
 	"rollout", "document", "to", "binary", "scope", "id", "serial", "now", "uses", "ttl_micros",
 	"limits", "requests_per_second", "bytes_per_second", "streams", "watches",
 }
 
 func newAudit(log *slog.Logger) *audit {
-	return &audit{log: log, recorded: make(map[refusal]time.Time)}
+	return &audit{log: log, recorded: make(map[refusal]time.Time), origins: make(map[origin]*refusedOrigin)}
 }
 
 // called records a call that has ended.
@@ -55,16 +67,16 @@ func (a *audit) called(p *Pass, err error) {
 	switch {
 	case p.needs == Keys:
 		if p.login != nil || p.Caller.Kind == caller.User {
-			a.write(p, slog.LevelDebug, status.Code(err).String()) // too many for the events, or for a normal log
+			a.write(p, p.Request, slog.LevelDebug, status.Code(err).String()) // too many for the events, or for a normal log
 		}
 	case isAudited(p):
 		outcome := status.Code(err).String() // not the message, which may quote the request
-		a.write(p, slog.LevelInfo, outcome)
+		a.write(p, p.Request, slog.LevelInfo, outcome)
 		a.mu.Lock()
-		within := spend(&a.calls)
+		within := a.calls.spend(auditBurst, auditInterval)
 		a.mu.Unlock()
 		if within {
-			a.record(p, eventpb.Kind_KIND_CALLED, outcome)
+			a.record(p, p.Request, eventpb.Kind_KIND_CALLED, outcome)
 		}
 	}
 }
@@ -82,48 +94,67 @@ func isAudited(p *Pass) bool {
 	return p.needs&^(Root|Operator|Admin) == 0 && !strings.Contains(method, "List") && !strings.Contains(method, "Get")
 }
 
-// refused records a refusal, unless it repeats a recent one or is part of a flood. The next record counts those.
-func (a *audit) refused(p *Pass, err error) {
+// refused records the refusal of a request, unless it repeats a recent one or is part of a flood. The next record of the same origin counts those.
+func (a *audit) refused(p *Pass, req any, err error) {
 	reason, _, _ := strings.Cut(strings.TrimPrefix(status.Convert(err).Message(), "etcdserver: "), ": ")
-	r, now := refusal{p.who(), p.Method.Name, reason, caller.Network(p.Caller.Address)}, time.Now()
-	a.mu.Lock()
-	if at, ok := a.recorded[r]; ok && now.Sub(at) < repeatInterval || !spend(&a.refusals) {
-		a.omitted++
-		a.mu.Unlock()
+	omitted, ok := a.admit(refusal{origin{p.who(), caller.Network(p.Caller.Address)}, p.Method.Name, describe(req), reason})
+	if !ok {
 		return
 	}
+	if omitted > 0 {
+		reason += fmt.Sprintf(" (earlier refusals not recorded: %d)", omitted)
+	}
+	a.write(p, req, slog.LevelWarn, reason)
+	a.record(p, req, eventpb.Kind_KIND_DENIED, reason)
+}
+
+// admit reports whether a refusal is recorded, and how many of its origin were omitted before.
+func (a *audit) admit(r refusal) (omitted int, ok bool) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
 	if len(a.recorded) >= rememberedRefusals {
 		clear(a.recorded)
 	}
-	if a.omitted > 0 {
-		reason += fmt.Sprintf(" (earlier refusals not recorded: %d)", a.omitted)
+	from := a.origins[r.origin]
+	if from == nil {
+		if len(a.origins) >= rememberedRefusals {
+			clear(a.origins)
+		}
+		from = &refusedOrigin{}
+		a.origins[r.origin] = from
 	}
-	a.recorded[r], a.omitted = now, 0
-	a.mu.Unlock()
-	a.write(p, slog.LevelWarn, reason)
-	a.record(p, eventpb.Kind_KIND_DENIED, reason)
+	if time.Since(a.recorded[r]) < repeatInterval || !from.records.spend(callerBurst, callerInterval) || !a.refusals.spend(auditBurst, auditInterval) {
+		from.omitted++
+		return 0, false
+	}
+	a.recorded[r], omitted, from.omitted = time.Now(), from.omitted, 0
+	return omitted, true
 }
 
-// spend takes one record from an allowance, and reports whether there was one.
-func spend(a *allowance) bool {
+// spend takes one record from an allowance that holds burst and gains one per interval. It reports whether there was one.
+func (a *allowance) spend(burst int, interval time.Duration) bool {
 	now := time.Now()
-	if a.wait(now, auditBurst*auditInterval) > 0 {
+	if a.wait(now, time.Duration(burst)*interval) > 0 {
 		return false
 	}
-	a.take(now, auditInterval)
+	a.take(now, interval)
 	return true
 }
 
-func (a *audit) write(p *Pass, level slog.Level, outcome string) {
+func (a *audit) write(p *Pass, req any, level slog.Level, outcome string) {
 	if ctx := context.Background(); a.log.Enabled(ctx, level) {
 		a.log.Log(ctx, level, "audit", "caller", p.who(), "address", p.Caller.Address, "method", p.Method.Name, "keyspace", p.keyspaceName,
-			"request", describe(p.Request), "outcome", outcome)
+			"request", describe(req), "outcome", outcome)
 	}
 }
 
-func (a *audit) record(p *Pass, kind eventpb.Kind, outcome string) {
+func (a *audit) record(p *Pass, req any, kind eventpb.Kind, outcome string) {
 	if record := a.events.Load(); record != nil {
-		what := strings.TrimSpace(path.Base(p.Method.Name) + " " + describe(p.Request))
+		name := p.Method.Name
+		if service, method := path.Split(name); strings.Contains(service, ".") { // no HTTP route
+			name = method
+		}
+		what := strings.TrimSpace(name + " " + describe(req))
 		(*record)(&eventpb.Event{Kind: kind, Caller: p.who(), CallerAddress: p.Caller.Address, Group: p.keyspaceName, Message: what + ": " + outcome})
 	}
 }

@@ -115,6 +115,7 @@ func (g *Guard) Screen(c *Call) error {
 		return nil
 	}
 	p := Pass{Call: *c, guard: g, needs: c.Method.Needs}
+	p.login, _ = g.rules.Load().verifyToken(c.Token, g.now()) // for the record
 	return p.refuse(p.denial())
 }
 
@@ -202,7 +203,7 @@ func (p *Pass) denial() error {
 
 // refuse records a refusal, and returns it.
 func (p *Pass) refuse(err error) error {
-	p.guard.audit.refused(p, err)
+	p.guard.audit.refused(p, p.Request, err)
 	return err
 }
 

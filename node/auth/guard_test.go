@@ -216,6 +216,57 @@ func TestFloodOfRefusalsIsCounted(t *testing.T) {
 	})
 }
 
+// A refusal is recorded with its caller and its key, whatever was refused before.
+func TestRefusalsCannotBeHidden(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := guardWith(realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}}))
+		var last string
+		g.RecordEvents(func(e *eventpb.Event) { last = e.Caller + ": " + e.Message })
+		want := func(record string) {
+			t.Helper()
+			if last != record {
+				t.Errorf("got the record %q, want %q", last, record)
+			}
+		}
+		for i := range 2 * auditBurst {
+			_, _ = g.Receive(&Call{Method: &Method{Name: fmt.Sprintf("GET /%d/{name}", i), Needs: Viewer}})
+		}
+		want(fmt.Sprintf("anonymous: GET /%d/{name}: this call needs a client certificate", callerBurst-1))
+		for _, key := range []string{"x", "y"} {
+			_ = try(g, callOf("app", &pb.RangeRequest{Key: []byte(key)}))
+			want(fmt.Sprintf("user app: Call key=%q: permission denied", key))
+		}
+		_ = try(g, callOf("app", &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte("a")}, {Key: []byte("x"), RangeEnd: []byte("z")}}}))
+		want(`user app: Call key="x" range_end="z": permission denied`)
+		stream, err := g.Admit(t.Context(), callOf("app", nil))
+		must(t, err)
+		_ = stream.Check(t.Context(), &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("x")}}})
+		want(`user app: Call create_request={key="x"}: permission denied`)
+		token := newToken(g.rules.Load().user(base.KeyspaceDefault, "app"), time.Now())
+		_ = g.Screen(&Call{Method: &Method{Name: "/test.Maintenance/Snapshot", Needs: Admin, Etcd: true}, Token: token})
+		want("user app (password): Snapshot: permission denied")
+	})
+}
+
+// Any user who knows its id could attach a key to a lease without keys, and so take it from its owner.
+func TestLeasesWithoutKeysAreHidden(t *testing.T) {
+	realm := realmWith(&accesspb.User{Name: "app"})
+	realm.Users = append(realm.Users, &accesspb.User{Name: "idle"})
+	g, c := guardWith(realm), callOf("app", &pb.LeaseLeasesRequest{})
+	c.Keyspaces = leases{1: nil, 2: {[]byte("a")}}
+	p, err := g.Admit(t.Context(), c)
+	must(t, err)
+	list := &pb.LeaseLeasesResponse{Leases: []*pb.LeaseStatus{{ID: 1}, {ID: 2}}}
+	if must(t, p.Release(t.Context(), list)); len(list.Leases) != 1 || list.Leases[0].ID != 2 {
+		t.Errorf("got the leases %v, want only 2", list.Leases)
+	}
+	for _, req := range []any{&pb.LeaseGrantRequest{}, &pb.LeaseRevokeRequest{ID: 1}} {
+		if err := try(g, callOf("idle", req)); err != rpctypes.ErrGRPCPermissionDenied {
+			t.Errorf("%T of a user without a role: got %v, want a refusal", req, err)
+		}
+	}
+}
+
 func TestTokenFromTheFutureIsRefused(t *testing.T) {
 	r, now := guardWith(realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}})).rules.Load(), time.Now()
 	for ahead, ok := range map[time.Duration]bool{tokenSkew: true, tokenSkew + time.Second: false} {

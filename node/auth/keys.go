@@ -34,8 +34,17 @@ func (p *Pass) Check(ctx context.Context, req any) error {
 	}
 	var f footprint
 	f.add(req)
-	if f.unknown || d.permissions&Keys == 0 || !d.read.containsAll(f.read) || !d.write.containsAll(f.write) {
-		return p.refuse(rpctypes.ErrGRPCPermissionDenied)
+	if f.unknown || d.permissions&Keys == 0 {
+		return p.refuseKeys(req)
+	}
+	if s, ok := d.firstForbidden(&f); ok {
+		if _, ok := req.(*pb.TxnRequest); ok {
+			req = &pb.RangeRequest{Key: s.start, RangeEnd: s.end} // for the record
+		}
+		return p.refuseKeys(req)
+	}
+	if len(d.read)+len(d.write) == 0 {
+		return p.refuseKeys(req) // a user without any key has no use for leases
 	}
 	if d.write.containsAll(allKeys) {
 		return nil
@@ -51,7 +60,7 @@ func (p *Pass) Check(ctx context.Context, req any) error {
 		case err != nil:
 			return err
 		case !d.write.containsKeys(keys):
-			return p.refuse(rpctypes.ErrGRPCPermissionDenied)
+			return p.refuseKeys(req)
 		case exists:
 			d.rules.leases.add(lease)
 		}
@@ -59,8 +68,29 @@ func (p *Pass) Check(ctx context.Context, req any) error {
 	return nil
 }
 
+// firstForbidden returns a span of a footprint that the caller may not read or write, if there is one.
+func (a *access) firstForbidden(f *footprint) (span, bool) {
+	for _, s := range f.read {
+		if !a.read.contains(s) {
+			return s, true
+		}
+	}
+	for _, s := range f.write {
+		if !a.write.contains(s) {
+			return s, true
+		}
+	}
+	return span{}, false
+}
+
+// refuseKeys records that a request, which may be a message of a stream, is not permitted, and returns the error.
+func (p *Pass) refuseKeys(req any) error {
+	p.guard.audit.refused(p, req, rpctypes.ErrGRPCPermissionDenied)
+	return rpctypes.ErrGRPCPermissionDenied
+}
+
 // Release checks the response of a unary call, and meters it. The keys of a lease are known only now. It removes the leases with an unreadable key from
-// a list, where etcd refuses the whole list.
+// a list, where etcd refuses the whole list. It also removes those without keys: only its id keeps such a lease from other users.
 func (p *Pass) Release(ctx context.Context, resp any) error {
 	p.meterResponse(resp)
 	readable := p.now.Load().read
@@ -79,7 +109,7 @@ func (p *Pass) Release(ctx context.Context, resp any) error {
 			if err != nil {
 				return err
 			}
-			if readable.containsKeys(keys) {
+			if len(keys) > 0 && readable.containsKeys(keys) {
 				visible = append(visible, l)
 			}
 		}

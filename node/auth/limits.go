@@ -50,12 +50,14 @@ const (
 	// DefaultStreams and DefaultWatches apply to each user on each node. A watch stream takes about 20 KiB, a watch about 200 bytes.
 	DefaultStreams = 50_000
 	DefaultWatches = 1_000_000
+	// watchKeyBytes is the size of its key and range end for which a watch counts as one more, so that the limit of watches bounds their memory.
+	watchKeyBytes = 512
 	// strangerCalls limits the open calls of public methods from one host: probes, and clients that log in together.
 	strangerCalls = 128
 	// knownLogins replaces it for logins with a certificate or a token. When a token expires, all requests of a client log in again at once.
 	knownLogins = 8192
-	// publicRequestBytes limits a request of a public method after decompression. It holds at most a name and a password.
-	publicRequestBytes = 16 << 10
+	// PublicRequestBytes limits a request of a public method after decompression. It holds at most a name and a password.
+	PublicRequestBytes = 16 << 10
 	// rateBurst is how much of a rate may be used at once.
 	rateBurst = time.Second
 	// leaseMemory is how long a user may renew a lease, or attach keys to it, before its keys are checked again: a lease may have thousands.
@@ -66,13 +68,17 @@ const (
 
 // Audit.
 const (
-	// repeatInterval is how often the same refusal of the same caller is recorded. rememberedRefusals limits the distinct refusals that a node tracks.
+	// repeatInterval is how often the same refusal of the same caller is recorded. rememberedRefusals limits the distinct refusals and callers that a
+	// node tracks.
 	repeatInterval     = time.Minute
 	rememberedRefusals = 1 << 12
 	// After auditBurst records, refusals and the events of calls are limited to one per auditInterval. A flood then needs hours to push the other
 	// events out of the node's history.
 	auditBurst    = 1_000
 	auditInterval = time.Second
+	// After callerBurst refusals, those of one caller at one host are limited to one per callerInterval. It then cannot hide those of others.
+	callerBurst    = 100
+	callerInterval = 10 * auditInterval
 	// maxAuditValue and maxAuditItems limit each field of a request in a record: the characters of a string, and the items of a list.
 	maxAuditValue = 128
 	maxAuditItems = 16

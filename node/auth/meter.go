@@ -229,16 +229,17 @@ func sizeOf(msg any) int {
 	return 0
 }
 
-// AddWatch counts a watch, even if it returns an error because a limit is exceeded. The watch counts until DropWatch or End.
-func (p *Pass) AddWatch() error {
-	if p.countWatches(1) {
-		return p.refuse(&base.Throttled{What: "limit of watches", RetryAfter: rateBurst})
+// AddWatch counts a watch whose key and range end have keyBytes, even if it returns an error because a limit is exceeded. The watch counts with the
+// returned weight, which is 1 for usual keys, until DropWatch or End.
+func (p *Pass) AddWatch(keyBytes int) (weight int64, err error) {
+	if weight = 1 + int64(keyBytes/watchKeyBytes); p.countWatches(weight) {
+		err = p.refuse(&base.Throttled{What: "limit of watches", RetryAfter: rateBurst})
 	}
-	return nil
+	return weight, err
 }
 
 // DropWatch reports that a watch has ended.
-func (p *Pass) DropWatch() { p.countWatches(-1) }
+func (p *Pass) DropWatch(weight int64) { p.countWatches(-weight) }
 
 func (p *Pass) countWatches(n int64) (over bool) {
 	if p.watches.Add(n) < 0 {

@@ -61,8 +61,8 @@ func (g *Guard) Receive(c *Call) (done func(), err error) {
 
 // CheckSize refuses a large request of a public method, before a handler can retain it. req may be nil.
 func (m *Method) CheckSize(req any) error {
-	if message, ok := req.(proto.Message); ok && m.Needs == Public && proto.Size(message) > publicRequestBytes {
-		return status.Errorf(codes.InvalidArgument, "a request of this method may have at most %d bytes", publicRequestBytes)
+	if message, ok := req.(proto.Message); ok && m.Needs == Public && proto.Size(message) > PublicRequestBytes {
+		return status.Errorf(codes.InvalidArgument, "a request of this method may have at most %d bytes", PublicRequestBytes)
 	}
 	return nil
 }

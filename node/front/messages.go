@@ -177,8 +177,8 @@ func (st *stream) next() ([]byte, error) {
 			return nil, err
 		}
 		size := declaredSize(st.in)
-		if size > int64(c.cfg.MaxMessageBytes) {
-			return nil, status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", size, c.cfg.MaxMessageBytes)
+		if size > int64(st.method.maxBytes) {
+			return nil, status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", size, st.method.maxBytes)
 		}
 		end := prefixBytes + int(size)
 		switch {
@@ -236,7 +236,7 @@ func (st *stream) decompress(flag byte, message []byte) ([]byte, error) {
 	if flag != 1 || st.header.compressor == nil {
 		return nil, status.Errorf(codes.Internal, "grpc: unexpected compression flag %d", flag)
 	}
-	limit := st.c.cfg.MaxMessageBytes
+	limit := st.method.maxBytes
 	r, err := st.header.compressor.Decompress(bytes.NewReader(message))
 	if err == nil {
 		message, err = io.ReadAll(io.LimitReader(r, int64(limit)+1))

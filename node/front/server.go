@@ -100,6 +100,8 @@ type method struct {
 	unary  grpc.MethodHandler
 	stream grpc.StreamHandler
 	direct DirectHandler // may accompany unary
+
+	maxBytes int // of a request
 }
 
 // NewServer returns a server without services.
@@ -114,7 +116,7 @@ func NewServer(cfg Config) (*Server, error) {
 // RegisterService implements grpc.ServiceRegistrar.
 func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	add := func(name string, m *method) {
-		m.info.FullMethod, m.impl = "/"+desc.ServiceName+"/"+name, impl
+		m.info.FullMethod, m.impl, m.maxBytes = "/"+desc.ServiceName+"/"+name, impl, s.cfg.MaxMessageBytes
 		s.methods[m.info.FullMethod] = m
 	}
 	for _, m := range desc.Methods {
@@ -124,6 +126,9 @@ func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 		add(m.StreamName, &method{stream: m.Handler, info: grpc.StreamServerInfo{IsClientStream: m.ClientStreams, IsServerStream: m.ServerStreams}})
 	}
 }
+
+// LimitRequests replaces Config.MaxMessageBytes for a registered method. A larger request is refused when its size is declared, and is not buffered.
+func (s *Server) LimitRequests(fullMethod string, bytes int) { s.methods[fullMethod].maxBytes = bytes }
 
 // RegisterDirect gives a registered unary method a second handler. That gets the calls whose request is small and not compressed, and whose deadline is not
 // close.

@@ -59,10 +59,10 @@ func waitsForClients(method string) bool {
 	return method == lockpb.Lock_Lock_FullMethodName || method == electionpb.Election_Campaign_FullMethodName
 }
 
-// admit rejects calls that need a member of a cluster if this node is none, and client requests while the node may not serve. Requests to a node that
+// awaitService rejects calls that need a member of a cluster if this node is none, and client requests while the node may not serve. Requests to a node that
 // has just started wait for a moment: clients reconnect before the cluster has recorded the start. Requests of Cairn's own client fail at once, because
 // it tries another node.
-func (s *Server) admit(ctx context.Context, method string) error {
+func (s *Server) awaitService(ctx context.Context, method string) error {
 	if openMethod(method) {
 		return nil
 	}
@@ -75,7 +75,10 @@ func (s *Server) admit(ctx context.Context, method string) error {
 		return nil
 	}
 	err := s.cfg.node().Members.MayServe()
-	if _, _, own := routeHint(ctx); own || err == nil {
+	if err == nil {
+		return nil
+	}
+	if _, _, own := routeHint(ctx); own || ctx.Err() != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, fenceWait)
@@ -152,12 +155,12 @@ func (s *Server) answer(ctx context.Context, req any, info *grpc.UnaryServerInfo
 		}
 		defer s.calls.end()
 	}
-	admitted, pass, err := s.authorize(ctx, info.FullMethod, req)
+	pass, err := s.authorize(ctx, new(auth.Call), info.FullMethod, req, nil)
 	if err != nil {
 		return nil, failed(ctx, info.FullMethod, err)
 	}
 	start := time.Now()
-	resp, err := s.handle(admitted, pass, handler)
+	resp, err := s.handle(withPass(ctx, pass), pass, handler)
 	err = failed(ctx, info.FullMethod, err)
 	s.keyspaceCounts.record(pass, time.Since(start), err)
 	pass.End(err)
@@ -220,7 +223,7 @@ func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerIn
 }
 
 func (s *Server) answerStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
-	ctx, pass, err := s.authorize(ss.Context(), info.FullMethod, nil)
+	pass, err := s.authorize(ss.Context(), new(auth.Call), info.FullMethod, nil, nil)
 	if err != nil {
 		return failed(ss.Context(), info.FullMethod, err)
 	}
@@ -228,7 +231,7 @@ func (s *Server) answerStream(srv any, ss grpc.ServerStream, info *grpc.StreamSe
 	if pass.Method.Needs == auth.Node {
 		return s.handleStream(srv, ss, info, handler) // nothing to check in its messages
 	}
-	ctx = pass.Last(ctx)
+	ctx := pass.Last(withPass(ss.Context(), pass))
 	err = s.handleStream(srv, &checkedStream{ServerStream: ss, ctx: ctx, pass: pass}, info, handler)
 	if err != nil && context.Cause(ctx) == auth.ErrReduced {
 		return auth.ErrReduced

@@ -24,7 +24,7 @@ import (
 
 // This file puts the node's auth.Guard in front of every call, every message of a stream, and every HTTP request.
 
-// declareMethods returns the permissions of all registered methods, or an error if one has none.
+// declareMethods returns the permissions of all registered methods, or an error if one has none. It limits the requests of the public ones.
 func (s *Server) declareMethods() (map[string]*auth.Method, error) {
 	methods := make(map[string]*auth.Method)
 	var errs []error
@@ -33,6 +33,9 @@ func (s *Server) declareMethods() (map[string]*auth.Method, error) {
 			name := "/" + service + "/" + m.Name
 			declared, err := auth.Declared(name)
 			methods[name], errs = declared, append(errs, err)
+			if err == nil && declared.Needs == auth.Public {
+				s.front.LimitRequests(name, auth.PublicRequestBytes)
+			}
 		}
 	}
 	return methods, errors.Join(errs...)
@@ -72,23 +75,31 @@ func (s *Server) screen(ctx context.Context, method string, req any) (auth.Call,
 	return c, s.cfg.Guard.Screen(&c)
 }
 
-// authorize admits a call. The returned context carries the caller and the pass, whose End must be called.
-func (s *Server) authorize(ctx context.Context, method string, req any) (context.Context, *auth.Pass, error) {
-	c, err := s.screen(ctx, method, req)
-	if err == nil {
-		err = s.admit(ctx, method)
+// authorize admits a call, and describes it in c. The pass's End must be called. For a direct call, it returns errMustWait instead of waiting.
+func (s *Server) authorize(ctx context.Context, c *auth.Call, method string, req any, direct *directMethod) (_ *auth.Pass, err error) {
+	if *c, err = s.screen(ctx, method, req); err != nil {
+		return nil, err
 	}
-	if n := s.cfg.node(); err == nil && n != nil {
-		err = n.Users.Await(ctx, &c)
+	if direct == nil {
+		err = s.awaitReady(ctx, c)
+	} else if c.Keyspaces = direct; s.awaitReady(direct.cancelled, c) != nil {
+		err = errMustWait
 	}
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
-	pass, err := s.cfg.Guard.Admit(ctx, c)
-	if err != nil {
-		return nil, nil, err
+	return s.cfg.Guard.Admit(ctx, *c)
+}
+
+// awaitReady returns nil when the node may answer a call, and knows the users.
+func (s *Server) awaitReady(ctx context.Context, c *auth.Call) error {
+	if err := s.awaitService(ctx, c.Method.Name); err != nil {
+		return err
 	}
-	return withPass(ctx, pass), pass, nil
+	if n := s.cfg.node(); n != nil {
+		return n.Users.Await(ctx, c)
+	}
+	return nil
 }
 
 type passKey struct{}
@@ -245,6 +256,9 @@ func isGateway(ctx context.Context) bool {
 func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.Handler) http.Handler {
 	method := &auth.Method{Name: route, Needs: needs, Etcd: route == gatewayRoute}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if needs == auth.Public {
+			r.Body = http.MaxBytesReader(w, r.Body, auth.PublicRequestBytes)
+		}
 		c := auth.Call{Method: method, Caller: caller.FromContext(r.Context()), Token: tokenOfHTTP(r)}
 		done, err := s.cfg.Guard.Receive(&c)
 		if done != nil {

@@ -1,10 +1,18 @@
 package server
 
 import (
+	"io"
+	"net/http"
+	"net/http/httptest"
 	"strings"
 	"testing"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/node/auth"
 )
 
 func TestServerRefusesUndeclaredMethod(t *testing.T) {
@@ -13,5 +21,25 @@ func TestServerRefusesUndeclaredMethod(t *testing.T) {
 	s.Reserve(&grpc.ServiceDesc{ServiceName: "etcdserverpb.Future", Methods: []grpc.MethodDesc{{MethodName: "Dump"}}})
 	if err := s.Serve(listen(t)); err == nil || !strings.Contains(err.Error(), "/etcdserverpb.Future/Dump declares no permission") {
 		t.Errorf("Serve: got %v, want an error that names the method", err)
+	}
+}
+
+// A large request of a public method is refused by the transport, before it is buffered and decoded.
+func TestPublicRequestsAreNotBuffered(t *testing.T) {
+	health := healthpb.NewHealthClient(serveFake(t, newFakeNode()))
+	for _, opt := range []grpc.CallOption{grpc.EmptyCallOption{}, grpc.UseCompressor("gzip")} {
+		_, err := health.Check(t.Context(), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", auth.PublicRequestBytes)}, opt)
+		if status.Code(err) != codes.ResourceExhausted {
+			t.Errorf("with %T: got %v, want the error of the transport", opt, err)
+		}
+	}
+
+	s := newServer(t, newFakeNode(), Config{})
+	defer s.Stop()
+	var read int64
+	h := s.authorizeHTTP("/public", auth.Public, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { read, _ = io.Copy(io.Discard, r.Body) }))
+	respond(h, httptest.NewRequest(http.MethodPost, "/public", strings.NewReader(strings.Repeat("x", 1<<20))))
+	if read != auth.PublicRequestBytes {
+		t.Errorf("the handler has read %d bytes, want %d", read, auth.PublicRequestBytes)
 	}
 }

@@ -76,8 +76,10 @@ func TestGzipSizeLimits(t *testing.T) {
 	}
 }
 
+// grpc-go has no limit for single methods, so it decodes the request first.
 func TestLargePublicRequestIsRefused(t *testing.T) {
-	health, req := healthpb.NewHealthClient(serveFake(t, newFakeNode())), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", 1<<20)}
+	conn := connect(t, newServer(t, newFakeNode(), Config{GRPCGo: true}), listen(t))
+	health, req := healthpb.NewHealthClient(conn), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", 1<<20)}
 	if _, err := health.Check(t.Context(), req, grpc.UseCompressor("gzip")); status.Code(err) != codes.InvalidArgument {
 		t.Errorf("Check: got %v, want InvalidArgument", err)
 	}

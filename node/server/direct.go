@@ -82,21 +82,14 @@ func (m *directMethod) start(call front.Call) (front.Pending, error) {
 	return d, nil
 }
 
-// admit is Server.authorize without waiting.
+// admit authorizes a simple call that is not traced, and returns errMustWait for others.
 func (d *directCall) admit() (err error) {
-	s, n := d.m.s, d.m.s.cfg.node()
-	traced := firstHeader(d.Context, tracing.ParentHeader) != "" || s.traceDue(d.m.info.FullMethod)
-	if traced || !isSimple(d.req) || n == nil || n.Members.MayServe() != nil || !s.calls.begin() {
+	s, method := d.m.s, d.m.info.FullMethod
+	traced := firstHeader(d.Context, tracing.ParentHeader) != "" || s.traceDue(method)
+	if traced || !isSimple(d.req) || !s.calls.begin() {
 		return errMustWait
 	}
-	if d.call, err = s.screen(d.Context, d.m.info.FullMethod, d.req); err == nil {
-		if d.call.Keyspaces = d.m; n.Users.Await(d.m.cancelled, &d.call) != nil {
-			err = errMustWait
-		} else {
-			d.pass, err = s.cfg.Guard.Admit(d.Context, d.call)
-		}
-	}
-	if err != nil {
+	if d.pass, err = s.authorize(d.Context, &d.call, method, d.req, d.m); err != nil {
 		s.calls.end()
 	}
 	return err

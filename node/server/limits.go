@@ -66,6 +66,8 @@ const (
 	// limits the watches per stream whose ranges are checked.
 	WatchLeaderless = 3
 	watchLeaderKeys = 1024
+	// watchLeaderKeyBytes limits how much of each of these keys a stream keeps to find its range.
+	watchLeaderKeyBytes = 512
 	// streamEndGrace is how long a stopping server waits for its clients to receive the end of their streams: a few round trips.
 	streamEndGrace = time.Second
 	// leaseStreamQueue limits the unprocessed keep-alives of one stream. Above that, flow control stops the client.

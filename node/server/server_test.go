@@ -116,7 +116,7 @@ func TestWaitForJoinIsLimited(t *testing.T) {
 			wait time.Duration
 		}{{short, time.Second}, {t.Context(), joinWait}} {
 			start := time.Now()
-			if err := s.admit(c.ctx, pb.KV_Put_FullMethodName); err != want || time.Since(start) != c.wait {
+			if err := s.awaitService(c.ctx, pb.KV_Put_FullMethodName); err != want || time.Since(start) != c.wait {
 				t.Errorf("got %v after %s, want %v after %s", err, time.Since(start), want, c.wait)
 			}
 		}

@@ -9,6 +9,8 @@ import (
 	"sync"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -18,6 +20,9 @@ import (
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/watch"
 )
+
+// errWatchID refuses the ID noWatch: the end of such a watch would look like the refusal of another.
+var errWatchID = status.Error(codes.InvalidArgument, "etcdserver: the watch ID -1 is reserved")
 
 // watchService implements etcd's Watch service.
 type watchService struct {
@@ -84,6 +89,34 @@ type watchStream struct {
 	closed  bool
 	err     error
 	keys    [][]byte // start keys of the watches, if leader is set
+	weights watchWeights
+}
+
+// watchWeights remembers the weights with which a stream's watches count against the limit. The node answers requests to create them in order.
+type watchWeights struct {
+	unanswered []int64
+	heavy      map[int64]int64 // by the id of a watch; others have the weight 1
+}
+
+// release follows the responses of the stream. It returns the weight of the watch that o ends, or 0.
+func (ws *watchWeights) release(o *watchhub.Out) (weight int64) {
+	refused := o.Kind == watchhub.Canceled && o.Watch == noWatch
+	switch {
+	case len(ws.unanswered) > 0 && (refused || o.Kind == watchhub.Created):
+		if weight, ws.unanswered = ws.unanswered[0], ws.unanswered[1:]; refused {
+			return weight
+		}
+		if weight > 1 {
+			if ws.heavy == nil {
+				ws.heavy = make(map[int64]int64)
+			}
+			ws.heavy[o.Watch] = weight
+		}
+	case o.Kind == watchhub.Canceled:
+		defer delete(ws.heavy, o.Watch)
+		return max(1, ws.heavy[o.Watch])
+	}
+	return 0
 }
 
 // receive executes the client's requests until the stream ends.
@@ -98,7 +131,7 @@ func (w *watchStream) receive() error {
 			<-w.stream.Context().Done() // the client sends no more requests, but still receives
 			return w.stream.Context().Err()
 		case errors.Is(err, rpctypes.ErrGRPCPermissionDenied):
-			_ = w.pass.AddWatch() // the refusal ends it
+			_ = w.count(0) // the refusal ends it
 			w.refuse(rpctypes.ErrGRPCPermissionDenied)
 			continue
 		case err != nil:
@@ -146,9 +179,22 @@ func (w *watchStream) refuse(why error) {
 	w.nodeStream.Create(0, watchhub.Spec{Keyspace: w.ks, Refusal: ToStatus(why).Error()})
 }
 
+// count counts a request to create a watch against the caller's limit. Even after an error, the request must be passed to the node or refused.
+func (w *watchStream) count(keyBytes int) error {
+	weight, err := w.pass.AddWatch(keyBytes)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.weights.unanswered = append(w.weights.unanswered, weight)
+	return err
+}
+
 func (w *watchStream) create(r *pb.WatchCreateRequest) {
-	if err := cmp.Or(w.pass.AddWatch(), hideSecrets(w.ks, r.Key, &r.RangeEnd)); err != nil {
+	if err := cmp.Or(w.count(len(r.Key)+len(r.RangeEnd)), hideSecrets(w.ks, r.Key, &r.RangeEnd)); err != nil {
 		w.refuse(err)
+		return
+	}
+	if r.WatchId == noWatch {
+		w.refuse(errWatchID)
 		return
 	}
 	spec := watchhub.Spec{
@@ -167,7 +213,7 @@ func (w *watchStream) create(r *pb.WatchCreateRequest) {
 	if w.leader {
 		w.mu.Lock()
 		if len(w.keys) < watchLeaderKeys && (len(w.keys) == 0 || w.s.cfg.splits(w.ks)) {
-			w.keys = append(w.keys, spec.Start)
+			w.keys = append(w.keys, slices.Clone(spec.Start[:min(len(spec.Start), watchLeaderKeyBytes)]))
 		}
 		w.mu.Unlock()
 	}
@@ -190,8 +236,8 @@ func (w *watchStream) Outs(outs []watchhub.Out) {
 	w.queue = append(w.queue, outs...)
 	for i := range outs {
 		w.queued += outs[i].Bytes
-		if outs[i].Kind == watchhub.Canceled {
-			w.pass.DropWatch()
+		if weight := w.weights.release(&outs[i]); weight > 0 {
+			w.pass.DropWatch(weight)
 		}
 	}
 }

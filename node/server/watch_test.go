@@ -68,6 +68,7 @@ func TestWatchRequests(t *testing.T) {
 			pb.WatchCreateRequest_NODELETE, pb.WatchCreateRequest_NOPUT}}),
 			`create 0 ["k","k\x00") from 0, keyspace 100, prev true, no put true, no delete true, progress true, fragment true`},
 		{&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: 5}}}, "cancel 5"},
+		{create(&pb.WatchCreateRequest{Key: key, WatchId: noWatch}), `create 0 ["","") from 0` + options}, // a refusal
 		{&pb.WatchRequest{}, ""}, // as in etcd
 		{&pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}, "progress"},
 	} {
