@@ -461,7 +461,7 @@ func TestLimitsAndAudit(t *testing.T) {
 	limit(&accesspb.Limits{Watches: proto.Uint64(4)})
 	first, cancel := context.WithCancel(ctx)
 	defer cancel()
-	long := strings.Repeat("k", 1024) // counts as three watches
+	long := strings.Repeat("k", 512) // counts as three watches
 	c.wantWatch(app.Watch(ctx, "a", clientv3.WithCreatedNotify()), "")
 	c.wantWatch(app.Watch(first, long, clientv3.WithCreatedNotify()), "")
 	c.wantWatch(app.Watch(ctx, "b", clientv3.WithCreatedNotify()), "too many requests")

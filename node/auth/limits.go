@@ -51,7 +51,7 @@ const (
 	DefaultStreams = 50_000
 	DefaultWatches = 1_000_000
 	// watchKeyBytes is the size of its key and range end for which a watch counts as one more, so that the limit of watches bounds their memory.
-	watchKeyBytes = 512
+	watchKeyBytes = 256
 	// strangerCalls limits the open calls of public methods from one host: probes, and clients that log in together.
 	strangerCalls = 128
 	// knownLogins replaces it for logins with a certificate or a token. When a token expires, all requests of a client log in again at once.

@@ -19,22 +19,19 @@ func TestResponsesOfTransactionsAreBounded(t *testing.T) {
 	leader := c.Nodes[1]
 	_, err := leader.Put(c.Context(), sharded, "0", strings.Repeat("v", valueBytes))
 	must(t, err)
-	reads := func(bytes int) []*pb.RequestOp {
-		return slices.Repeat([]*pb.RequestOp{readOp(&pb.RangeRequest{Key: []byte("0")})}, bytes/valueBytes+2)
-	}
+	reads := slices.Repeat([]*pb.RequestOp{readOp(&pb.RangeRequest{Key: []byte("0")})}, eval.MaxTxnReadBytes/valueBytes+2)
 	for _, x := range []struct {
-		name  string
-		via   base.NodeID
-		bytes int
-		key   string // that the transaction writes after its reads; empty: none
+		name string
+		via  base.NodeID
+		key  string // that the transaction writes after its reads; empty: none
 	}{
-		{"read on the leader", leader.ID, eval.MaxTxnReadBytes, ""},
-		{"write on the leader", leader.ID, eval.MaxTxnReadBytes, "0a"},
-		{"write to two ranges", leader.ID, eval.MaxTxnReadBytes, "1a"},
-		{"forwarded read", remote.ID, base.MaxFrameBytes, ""},
-		{"forwarded write", remote.ID, base.MaxFrameBytes, "0b"},
+		{"read on the leader", leader.ID, ""},
+		{"write on the leader", leader.ID, "0a"},
+		{"write to two ranges", leader.ID, "1a"},
+		{"forwarded read", remote.ID, ""},
+		{"forwarded write", remote.ID, "0b"},
 	} {
-		n, req := c.Nodes[x.via], &pb.TxnRequest{Success: reads(x.bytes)}
+		n, req := c.Nodes[x.via], &pb.TxnRequest{Success: slices.Clip(reads)}
 		if x.key == "" {
 			if _, err := n.ReadTxn(c.Context(), sharded, req); !errors.Is(err, eval.ErrResponseTooLarge) {
 				t.Errorf("%s: got %v, want %v", x.name, err, eval.ErrResponseTooLarge)

@@ -16,7 +16,6 @@ import (
 
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
@@ -217,11 +216,6 @@ func (s *servedStream) respond(q *rangepb.Request, m proto.Message, err error) {
 	resp := &rangepb.Response{Id: q.Id, Term: st.Term}
 	if err == nil {
 		resp.Body, err = proto.Marshal(m)
-	}
-	if len(resp.Body) > base.MaxFrameBytes { // it would end the stream, and with it the requests of all other clients
-		if err = eval.ErrResponseTooLarge; !repeatable(q.Kind) {
-			err = &base.Ambiguous{Cause: err}
-		}
 	}
 	if moved, ok := errors.AsType[*base.RangeMoved](err); ok {
 		err = &base.RangeMoved{Range: moved.Range, Descriptors: s.r.routes.withNeighbours(moved.Descriptors), Absent: moved.Absent}
