@@ -171,7 +171,7 @@ func (f *startFlags) register(c *cobra.Command) {
 	fs.StringVar(&f.binaries, "binaries", "", "let cairn upgrade start choose the node's binary among `DIR`/VERSION/cairn; this process then only launches it")
 	fs.StringVar(&f.restartCommand, "restart-command", "", "in a rolling restart, run the shell `COMMAND` while the node is stopped, such as one that restarts the database")
 	fs.BoolVar(&f.supervised, "supervised", false, "in a rolling restart, exit with code 75 for systemd or Kubernetes, instead of executing the binary again")
-	fs.StringToStringVar(&f.listenKeyspace, "listen-keyspace", nil, "for the clients of single keyspaces, also listen on `NAME=HOST:PORT,...`")
+	fs.StringToStringVar(&f.listenKeyspace, "listen-keyspace", nil, "for etcd clients of the keyspace NAME, also listen on `NAME=HOST:PORT,...`; use the same port on every machine")
 	fs.Lookup("listen-keyspace").DefValue = "" // the help would show []
 	fs.Int64Var(&f.splitBytes, "split-bytes", base.SplitBytes, "split a range of a sharded keyspace when it exceeds `BYTES`")
 	fs.Float64Var(&f.splitQPS, "split-qps", base.SplitQPS, "split a range of a sharded keyspace when it exceeds `N` requests per second; 0: never")

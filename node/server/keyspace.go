@@ -23,12 +23,19 @@ func (c *services) keyspaceName(ctx context.Context) string {
 	if names := metadata.ValueFromIncomingContext(ctx, base.KeyspaceHeader); len(names) > 0 {
 		return names[len(names)-1]
 	}
-	if p, ok := peer.FromContext(ctx); ok && p.LocalAddr != nil {
-		if name, ok := c.Bound[portOf(p.LocalAddr)]; ok {
-			return name
-		}
+	if port, ok := c.boundPort(ctx); ok {
+		return c.Bound[port]
 	}
 	return base.KeyspaceDefault.String()
+}
+
+// boundPort returns the port on which a call arrived, and whether it is bound to a keyspace.
+func (c *services) boundPort(ctx context.Context) (port int, bound bool) {
+	if p, ok := peer.FromContext(ctx); ok && p.LocalAddr != nil {
+		port = portOf(p.LocalAddr)
+		_, bound = c.Bound[port]
+	}
+	return port, bound
 }
 
 // findKeyspace returns the id of a keyspace of clients. An empty name is `default`.

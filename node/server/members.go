@@ -3,6 +3,9 @@ package server
 import (
 	"cmp"
 	"context"
+	"slices"
+	"strconv"
+	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -39,7 +42,29 @@ func (s *memberService) MemberList(ctx context.Context, req *pb.MemberListReques
 			resp.Members = append(resp.Members, toMember(n, scheme))
 		}
 	}
+	if port, bound := s.cfg.boundPort(ctx); bound {
+		useBoundPort(resp, port)
+	}
 	return resp, nil
+}
+
+// useBoundPort moves the client URLs to the port of a keyspace. Clients with auto-sync adopt them, and the main port would give them another
+// keyspace. A node knows only its own ports, so it assumes the same on other hosts, and gives no URL for other nodes of its own host.
+func useBoundPort(resp *pb.MemberListResponse, port int) {
+	var own []string
+	for _, m := range resp.Members {
+		for i, url := range m.ClientURLs {
+			m.ClientURLs[i] = url[:strings.LastIndexByte(url, ':')+1] + strconv.Itoa(port)
+		}
+		if m.ID == resp.Header.MemberId {
+			own = m.ClientURLs
+		}
+	}
+	for _, m := range resp.Members {
+		if m.ID != resp.Header.MemberId && slices.Equal(m.ClientURLs, own) {
+			m.ClientURLs = nil
+		}
+	}
 }
 
 // toMember converts a node record. Every node serves clients, whatever replicas it holds, so none is a learner: clients would skip it. As in etcd, a

@@ -174,6 +174,24 @@ func TestMemberList(t *testing.T) {
 	}
 }
 
+// TestMemberListKeepsClientsOnTheirKeyspace: clients with auto-sync replace their endpoints by the list, and the main port serves `default`.
+func TestMemberListKeepsClientsOnTheirKeyspace(t *testing.T) {
+	n, l := newFakeNode(), listen(t)
+	for i, address := range []string{"h1:1", "[::1]:1", "h1:2"} {
+		n.records = append(n.records, &metapb.NodeRecord{NodeId: uint64(i + 1), Address: address, State: metapb.NodeState_NODE_STATE_ACTIVE})
+	}
+	port := portOf(l.Addr())
+	conn := connect(t, newServer(t, n, Config{Bound: map[int]string{port: "shards"}}), l)
+	resp, err := pb.NewClusterClient(conn).MemberList(t.Context(), &pb.MemberListRequest{})
+	var got [][]string
+	for _, m := range resp.GetMembers() {
+		got = append(got, m.ClientURLs)
+	}
+	if want := fmt.Sprintf("[[http://h1:%d] [http://[::1]:%[1]d] []]", port); err != nil || fmt.Sprint(got) != want {
+		t.Errorf("got client URLs %v, %v; want %s", got, err, want)
+	}
+}
+
 // TestMergeIgnoresUninitializedReplicas: a replica without a snapshot does not know its range.
 func TestMergeIgnoresUninitializedReplicas(t *testing.T) {
 	answers := threeAnswers()
