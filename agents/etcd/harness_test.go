@@ -146,7 +146,10 @@ func (c *cluster) start(n *node, program string, args ...string) *exec.Cmd {
 	log, err := os.OpenFile(filepath.Join(n.dir, program+".log"), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 	c.check(err)
 	defer log.Close()
-	cmd := exec.Command(filepath.Join(c.dir, program), args...)
+	if strings.HasPrefix(program, "cairn") {
+		program = filepath.Join(c.dir, program)
+	}
+	cmd := exec.Command(program, args...)
 	cmd.Stderr, cmd.SysProcAttr = log, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	c.check(cmd.Start())
 	c.t.Cleanup(func() { kill(cmd) })

@@ -29,7 +29,7 @@ func newSnapshot(e env) *cobra.Command {
 		Long: `Back up client data to a file, and restore it into a new cluster. A snapshot contains all keyspaces, each at one revision, with their leases
 and their history since the last compaction. It does not contain the cluster's nodes, policies and operations.`,
 	}
-	c.AddCommand(newSnapshotSave(e), newSnapshotStatus(e), newSnapshotRestore(e))
+	c.AddCommand(newSnapshotSave(e), newSnapshotStatus(e), newSnapshotRestore(e), newSnapshotConvert(e))
 	return c
 }
 
@@ -91,26 +91,36 @@ func (h *hostFlag) warnOfShardGroups(ctx context.Context, w io.Writer) {
 	}
 }
 
-// saveSnapshot writes a snapshot to a temporary file, syncs and verifies it, and then renames it to path.
-func saveSnapshot(ctx context.Context, path string, write func(context.Context, io.Writer) error) (*maintenance.Contents, error) {
+// saveSnapshot writes a snapshot to path, if it passes the verification.
+func saveSnapshot(ctx context.Context, path string, write func(context.Context, io.Writer) error) (contents *maintenance.Contents, err error) {
+	err = writeSnapshot(path, func(f *os.File) error {
+		if err := write(ctx, f); err != nil {
+			return err
+		}
+		if contents, err = maintenance.Inspect(f.Name()); err != nil {
+			return fmt.Errorf("verify %s: %w", f.Name(), err)
+		}
+		return nil
+	})
+	return contents, err
+}
+
+// writeSnapshot writes a temporary file, syncs it, and then renames it to path.
+func writeSnapshot(path string, write func(*os.File) error) error {
 	part := path + ".part"
 	f, err := os.OpenFile(part, os.O_CREATE|os.O_TRUNC|os.O_RDWR, 0o600)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	defer os.Remove(part) // no effect after the rename
 	defer f.Close()
-	if err := write(ctx, f); err != nil {
-		return nil, err
+	if err := write(f); err != nil {
+		return err
 	}
 	if err := f.Sync(); err != nil {
-		return nil, err
+		return err
 	}
-	contents, err := maintenance.Inspect(part)
-	if err != nil {
-		return nil, fmt.Errorf("verify %s: %w", part, err)
-	}
-	return contents, maintenance.PlaceSnapshot(part, path)
+	return maintenance.PlaceSnapshot(part, path)
 }
 
 // snapshot reads a snapshot of the whole cluster from the node.

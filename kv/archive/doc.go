@@ -78,6 +78,9 @@ type Foreign struct{ Why string }
 
 func (e *Foreign) Error() string { return "not a Cairn snapshot: " + e.Why }
 
+// ErrEtcd is the Foreign error for a snapshot of etcd.
+var ErrEtcd error = &Foreign{"it looks like an etcd snapshot: convert it with cairn snapshot convert"}
+
 // Version is a version of a key.
 type Version struct {
 	Key      []byte

@@ -91,11 +91,10 @@ func (f *reader) readMagic() error {
 		_, _ = f.sum.Write(b)
 		return nil
 	}
-	why := "unknown file format"
 	if rest, err := f.readBytes(4); err == nil && binary.LittleEndian.Uint32(rest) == boltMagic {
-		why = "it looks like an etcd snapshot: restore it with etcdutl, then copy the data with etcdctl make-mirror"
+		return ErrEtcd
 	}
-	return &Foreign{why}
+	return &Foreign{"unknown file format"}
 }
 
 // boltMagic is at byte 16 of an etcd snapshot.

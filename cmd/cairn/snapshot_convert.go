@@ -1,0 +1,77 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/archive"
+	"github.com/cairndb/cairn/kv/etcdsnap"
+	"github.com/cairndb/cairn/node/maintenance"
+)
+
+func newSnapshotConvert(e env) *cobra.Command {
+	c := &cobra.Command{
+		Use:   "convert FILE NEW_FILE",
+		Short: "Convert a snapshot of etcd to one of Cairn, or back",
+		Long: `Convert a snapshot of etcd to one for cairn snapshot restore, or a keyspace of a Cairn snapshot to one for etcdutl snapshot restore.
+FILE may also be member/snap/db in the data directory of a stopped etcd.
+
+Keys keep their history, revisions and leases, so watches and sessions continue. Users and roles are not converted. The command holds all
+data in memory. docs/replace-etcd.md has the whole procedure.`,
+		Example: `  cairn snapshot convert /var/lib/etcd/member/snap/db cairn.snap
+  cairn snapshot convert /backup/monday.snap etcd.db --keyspace shards`,
+		Args: cobra.ExactArgs(2),
+	}
+	keyspace := c.Flags().String("keyspace", base.KeyspaceDefault.String(), "from a Cairn snapshot, convert the keyspace `NAME`")
+	output := addOutput(c)
+	c.RunE = func(_ *cobra.Command, args []string) error {
+		out, err := output.printer(e)
+		if err != nil {
+			return err
+		}
+		if _, err := os.Stat(args[1]); err == nil { // with swapped arguments, it is the only copy of the data
+			return fmt.Errorf("%s already exists: delete it, or give another name", args[1])
+		}
+		format, revision, err := convertSnapshot(args[0], args[1], *keyspace)
+		if err != nil {
+			return fmt.Errorf("convert %s: %w", args[0], err)
+		}
+		return out.value(map[string]any{"file": args[1], "format": format, "revision": revision},
+			"%s: snapshot for %s at revision %d, without users and roles\n", args[1], format, revision)
+	}
+	return c
+}
+
+// convertSnapshot writes a snapshot in the format that the file at from does not have.
+func convertSnapshot(from, to, keyspace string) (format string, revision base.Revision, err error) {
+	in, err := os.Open(from)
+	if err != nil {
+		return "", 0, err
+	}
+	defer in.Close()
+	data, err := etcdsnap.ReadCairn(in, keyspace)
+	if err == nil {
+		return "etcd", data.Revision, writeSnapshot(to, data.WriteEtcd)
+	}
+	if !errors.Is(err, archive.ErrEtcd) {
+		return "", 0, err
+	}
+	if keyspace != base.KeyspaceDefault.String() {
+		return "", 0, errors.New("an etcd snapshot always becomes the keyspace default: omit --keyspace")
+	}
+	if data, err = etcdsnap.ReadEtcd(from); err != nil {
+		return "", 0, err
+	}
+	return "cairn", data.Revision, writeSnapshot(to, func(f *os.File) error {
+		if err := data.WriteCairn(f, version, time.Now()); err != nil {
+			return err
+		}
+		_, err := maintenance.Inspect(f.Name())
+		return err
+	})
+}

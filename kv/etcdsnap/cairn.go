@@ -1,0 +1,121 @@
+package etcdsnap
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cairndb/cairn/api/archivepb"
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/archive"
+	"github.com/cairndb/cairn/kv/eval"
+)
+
+// ReadCairn reads one keyspace of a Cairn snapshot. It returns an error of kv/archive if the file is damaged, or is no such snapshot.
+func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
+	var (
+		d      Data
+		names  []string
+		wanted bool
+		leases = make(map[int64]bool)
+	)
+	_, err := archive.Read(r, &archive.Visitor{
+		Keyspace: func(k *archivepb.Keyspace) error {
+			if names, wanted = append(names, k.Name), k.Name == keyspace; wanted {
+				d.Revision = base.Revision(k.Revision)
+			}
+			return nil
+		},
+		Leases: func(block *archivepb.Leases) error {
+			for _, l := range block.Leases {
+				if wanted && !l.Ending {
+					d.leases, leases[l.Id] = append(d.leases, &kvpb.LeaseRecord{Id: l.Id, Ttl: l.Ttl}), true
+				}
+			}
+			return nil
+		},
+		Version: func(v *archive.Version, rec *eval.Record) error {
+			if !wanted {
+				return nil
+			}
+			newest := len(d.versions) == 0 || !bytes.Equal(v.Key, d.versions[len(d.versions)-1].key)
+			if newest && rec.Lease != 0 && !leases[rec.Lease] { // revoked during the snapshot; etcd would never delete the key of an unknown lease
+				d.leases, leases[rec.Lease] = append(d.leases, &kvpb.LeaseRecord{Id: rec.Lease, Ttl: 1}), true
+			}
+			own := version{bytes.Clone(v.Key), *rec}
+			own.Value = bytes.Clone(rec.Value)
+			d.versions = append(d.versions, own)
+			return nil
+		},
+		KeyspaceEnd: func(e *archivepb.KeyspaceEnd) error {
+			if wanted {
+				d.compacted = base.Revision(e.Compacted)
+			}
+			return nil
+		},
+	})
+	if err == nil && !slices.Contains(names, keyspace) {
+		err = fmt.Errorf("unknown keyspace %q (the snapshot has %s)", keyspace, strings.Join(names, ", "))
+	}
+	return &d, err
+}
+
+// WriteCairn writes a Cairn snapshot with the single keyspace `default`. writer is the version of this binary.
+func (d *Data) WriteCairn(w io.Writer, writer string, now time.Time) error {
+	// The revisions of a sharded keyspace are the microseconds since the cluster was created. With this origin, they are not ahead of the clock.
+	created := now.UnixMicro() - int64(d.Revision)
+	f, err := archive.NewWriter(w, &archivepb.Beginning{Writer: writer, ClusterCreatedUnixMicros: created, TakenUnixMicros: now.UnixMicro()})
+	if err != nil {
+		return err
+	}
+	space := &archivepb.Keyspace{Name: base.KeyspaceDefault.String(), KeyspaceId: uint64(base.KeyspaceDefault), Single: true, Revision: int64(d.Revision)}
+	if err := f.Keyspace(space); err != nil {
+		return err
+	}
+	slices.SortFunc(d.leases, func(a, b *kvpb.LeaseRecord) int { return cmp.Compare(uint64(a.Id), uint64(b.Id)) })
+	for block := range slices.Chunk(d.leases, leasesPerBlock) {
+		if err := f.Leases(block); err != nil {
+			return err
+		}
+	}
+	if err := d.writeVersions(f); err != nil {
+		return err
+	}
+	if err := f.EndKeyspace(d.compacted); err != nil {
+		return err
+	}
+	return f.Close()
+}
+
+// writeVersions keeps only the last write of a key in each revision, as Cairn's transactions do.
+func (d *Data) writeVersions(f *archive.Writer) error {
+	slices.SortFunc(d.versions, func(a, b version) int {
+		return cmp.Or(bytes.Compare(a.key, b.key), cmp.Compare(b.Mod, a.Mod), cmp.Compare(b.Sub, a.Sub))
+	})
+	d.versions = slices.CompactFunc(d.versions, func(a, b version) bool { return a.Mod == b.Mod && bytes.Equal(a.key, b.key) })
+	var (
+		block archive.Encoder
+		size  int
+	)
+	for i, v := range d.versions {
+		if n := len(v.key) + len(v.Value); n > eval.MaxRequestBytes {
+			return fmt.Errorf("key %q has %d bytes with its value at revision %d, and the limit is %d: delete it, and compact etcd", v.key, n, v.Mod, eval.MaxRequestBytes)
+		}
+		record := eval.AppendRecord(nil, &v.Record)
+		block.Add(&archive.Version{Key: v.key, Revision: v.Mod, Record: record})
+		if size += len(v.key) + len(record) + versionOverheadBytes; size < archive.ArchivePageBytes && i < len(d.versions)-1 {
+			continue
+		}
+		count := uint64(block.Count())
+		if err := f.Versions(block.Payload(), count); err != nil {
+			return err
+		}
+		size = 0
+	}
+	return nil
+}

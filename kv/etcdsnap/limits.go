@@ -1,0 +1,13 @@
+package etcdsnap
+
+import "time"
+
+// Limits, sizes and intervals, each with its reason.
+const (
+	// lockTimeout limits the wait for the lock on a database, which etcd holds for as long as it runs.
+	lockTimeout = time.Second
+	// leasesPerBlock keeps a block of leases far below the limit of kv/archive: a lease has at most 40 bytes.
+	leasesPerBlock = 10_000
+	// versionOverheadBytes bounds the lengths and the revision that a block stores with each version.
+	versionOverheadBytes = 20
+)
