@@ -59,10 +59,10 @@ func TestClientsContinueFromEtcdToCairnAndBack(t *testing.T) {
 
 	c.terminate(server)
 	server = startCairn()
-	var seen int64 // a read over two ranges has a revision at which nothing was written
+	var seen int64 // a transaction over two ranges has a revision at which nothing was written
 	c.await("Cairn serves without the client's port", func() error {
 		return c.etcd(n.address, func(ctx context.Context, cairn *clientv3.Client) error {
-			resp, err := cairn.Get(ctx, "", clientv3.WithPrefix(), clientv3.WithCountOnly())
+			resp, err := cairn.Txn(ctx).Then(clientv3.OpDelete("absent"), clientv3.OpDelete("not there")).Commit()
 			if err == nil {
 				seen = resp.Header.Revision
 			}

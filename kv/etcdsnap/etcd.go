@@ -106,7 +106,7 @@ func (d *Data) addLease(id, value []byte) error {
 
 // WriteEtcd writes a snapshot for etcdutl snapshot restore to f, which must be empty and open for reading and writing. It does not sync f.
 func (d *Data) WriteEtcd(f *os.File) error {
-	db, err := bbolt.Open(f.Name(), 0o600, &bbolt.Options{NoSync: true})
+	db, err := bbolt.Open(f.Name(), 0o600, &bbolt.Options{NoSync: true, NoGrowSync: true, InitialMmapSize: mappedBytes})
 	if err != nil {
 		return err
 	}

@@ -1,7 +1,7 @@
 // Package etcdsnap converts between the snapshots of etcd and of Cairn. Keys keep their history, revisions and leases, so watches and sessions
 // continue on the other system. Users, roles, members and alarms are left out.
 //
-// An etcd snapshot is a member's database (bbolt), followed by its SHA-256. Three of its buckets matter here, the same from etcd 3.4 to 3.7:
+// An etcd snapshot is a member's database (bbolt), followed by its SHA-256. Three of its buckets matter here:
 //
 //	key    position, and 't' for a deletion → mvccpb.KeyValue
 //	lease  id → id and TTL
