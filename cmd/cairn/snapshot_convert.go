@@ -25,7 +25,8 @@ Keys keep their history, revisions and leases, so watches and sessions continue.
 data in memory. docs/replace-etcd.md has the whole procedure.`,
 		Example: `  cairn snapshot convert /var/lib/etcd/member/snap/db cairn.snap
   cairn snapshot convert /backup/monday.snap etcd.db --keyspace shards`,
-		Args: cobra.ExactArgs(2),
+		Args:              cobra.ExactArgs(2),
+		ValidArgsFunction: cobra.FixedCompletions(nil, cobra.ShellCompDirectiveDefault), // file names
 	}
 	keyspace := c.Flags().String("keyspace", base.KeyspaceDefault.String(), "from a Cairn snapshot, convert the keyspace `NAME`")
 	output := addOutput(c)

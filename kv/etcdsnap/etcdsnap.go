@@ -55,4 +55,6 @@ func position(revision base.Revision, sub uint64) []byte {
 	return binary.BigEndian.AppendUint64(append(binary.BigEndian.AppendUint64(nil, uint64(revision)), '_'), sub)
 }
 
-func revisionOf(position []byte) base.Revision { return base.Revision(binary.BigEndian.Uint64(position)) }
+func revisionOf(position []byte) base.Revision {
+	return base.Revision(binary.BigEndian.Uint64(position))
+}
