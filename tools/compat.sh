@@ -18,7 +18,7 @@ echo "protocol messages of $version"
 
 echo "Go packages of $version"
 go build -modfile=tools/gen/go.mod -o "$old/bin/" golang.org/x/exp/cmd/apidiff
-for package in . ./cairntest ./client ./shard ./shard/agent; do
+for package in . ./cairntest ./client ./shard ./shard/agent ./shard/shardtest; do
 	(cd "$old" && bin/apidiff -w api.out $package)
 	changes=$("$old/bin/apidiff" -incompatible "$old/api.out" $package)
 	[ -z "$changes" ] || { echo "programs that use $package would no longer compile:"$'\n'"$changes" >&2; exit 1; }

@@ -167,8 +167,8 @@ func startReleased(t *testing.T) *releasedCluster {
 	c.await(c.cairn, "status --ranges", `(?s)(active.*){3}((db\d:\d+\s){3}.*){4}`)
 	c.certs = filepath.Join(t.TempDir(), "app")
 	for _, command := range []string{
-		"user add app --role root --out " + c.certs, "token create --ttl 1h --uses 1", "policy set failed_after=7m",
 		"keyspace create split --sharded", "range split --keyspace split --key m", "shard-group create orders --shards 4 --wait",
+		"user add app --role viewer --out " + c.certs, "user grant app --role readwrite --keyspace split", "token create", "policy set failed_after=7m",
 		"config set orders --file " + c.file("commit_delay: 1ms"), "config rollout orders --stages 1 --settle 1ms --bake 3s --wait",
 	} {
 		c.await(c.cairn, command, "")
