@@ -90,7 +90,10 @@ func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 			a.out.list[a.out.last].Quorum = true
 			return
 		}
-		a.checkConstraints(v, spare)
+		// Constraints on all replicas hold for those that stay.
+		if slices.ContainsFunc(v.r.Constraints, func(k Constraint) bool { return k.Replicas > 0 }) {
+			a.checkConstraints(v, spare)
+		}
 		if a.canRelocate(v) {
 			a.bytes += int64(v.voters.n-a.votersElsewhere(v)) * v.e.bytes
 		}

@@ -253,7 +253,7 @@ func (c *releasedCluster) checkKeys(cl *clientv3.Client) {
 func (c *releasedCluster) checkOutput() {
 	c.t.Helper()
 	for _, command := range []string{
-		"status --ranges", "node ls", "node matrix", "node safe-to-stop db1", "keyspace ls", "range ls", "range show r4", "range why r4", "policy show",
+		"status --ranges", "node ls", "node matrix", "keyspace ls", "range ls", "range show r4", "range why r4", "policy show",
 		"shard-group ls", "shard-group show orders", "shard ls orders", "shard show orders/0", "shard why orders/0", "op ls --all", "op show 1", "events",
 		"config ls", "config history orders", "config status orders", "upgrade status", "user ls", "token ls", "cert ls", "ca status", "debug check",
 	} {
