@@ -27,6 +27,7 @@ type foreignServer struct {
 	Port                           int
 	ConfigFile, HBAFile, Libraries string
 	RecoveryTarget                 string // name of such a parameter, if one is set
+	Addresses, Sockets             string // see state
 }
 
 // inspectForeign returns a session on the server in the adopted directory, or an error if the agent could not manage that server.
@@ -41,10 +42,14 @@ func (in *instance) inspectForeign(ctx context.Context) (_ *pgx.Conn, f foreignS
 	if err != nil {
 		return nil, f, refuse("adopt: %w: pg_hba.conf needs the rule `local all %s peer`", err, in.agent.superuser)
 	}
+	// The next start has another command line, and the agent removes what an earlier one has written to postgresql.auto.conf, as in a backup.
 	f, err = queryOne[foreignServer](ctx, conn, `
+		with transient as (select name, setting from pg_settings where source = 'command line' or sourcefile like '%/postgresql.auto.conf')
 		select pg_is_in_recovery(), system_identifier, current_setting('port')::int, current_setting('config_file'), current_setting('hba_file'),
 		       current_setting('shared_preload_libraries'),
-		       (select coalesce(min(name), '') from pg_settings where name ~ '^recovery_target(_lsn|_name|_time|_xid)?$' and setting <> '')
+		       (select coalesce(min(name), '') from pg_settings where name ~ '^recovery_target(_lsn|_name|_time|_xid)?$' and setting <> ''),
+		       coalesce((select setting from transient where name = 'listen_addresses'), ''),
+		       coalesce((select setting from transient where name = 'unix_socket_directories'), '')
 		from pg_control_system()`)
 	_, listed := in.agent.settings.Load().Parameters["shared_preload_libraries"]
 	switch {
@@ -142,6 +147,7 @@ func (s *standby) adoptStandby(ctx context.Context) error {
 
 func (f *foreignServer) record(s *state, p phase, e shard.Epoch) {
 	s.Phase, s.SystemID, s.Adopted, s.ConfigFile, s.HBAFile = p, f.SystemID, e, f.ConfigFile, f.HBAFile
+	s.Addresses, s.Sockets = f.Addresses, f.Sockets
 }
 
 func (s *standby) otherCluster(id uint64) error {

@@ -89,6 +89,7 @@ type machine struct {
 	name, ip, dir string
 	config        map[string]any
 	parameters    map[string]any
+	flags         []string  // of cairn start
 	cairn         *exec.Cmd // nil while it is down
 }
 
@@ -313,6 +314,7 @@ func (m *machine) start() {
 	if slices.Index(m.c.machines, m) < m.c.founders {
 		m.cairn.Args = append(m.cairn.Args, "--bootstrap-expect", fmt.Sprint(m.c.founders))
 	}
+	m.cairn.Args = append(m.cairn.Args, m.flags...)
 	m.cairn.Stderr, m.cairn.Env = log, append(os.Environ(), "PGPASSWORD=other", "PGTARGETSESSIONATTRS=read-write") // as in an operator's shell
 	m.c.must(m.cairn.Start())
 }

@@ -9,6 +9,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -83,6 +84,9 @@ func (in *instance) connectPeer(ctx context.Context, endpoint string) (*pgx.Conn
 	conn, err := pgx.Connect(ctx, in.conninfo(endpoint, applicationName, in.agent.passfile())+" "+sessionOptions)
 	if e, ok := errors.AsType[*pgconn.PgError](err); ok && e.Code == "28P01" {
 		return nil, fmt.Errorf("%s rejects the password of role %s: password_file must have the same content on all nodes", endpoint, agentRole)
+	}
+	if e, ok := errors.AsType[*net.OpError](err); ok && e.Op == "dial" { // pgx lists every attempt
+		return nil, e
 	}
 	return conn, err
 }

@@ -16,6 +16,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -76,6 +77,7 @@ type topic int
 
 const (
 	aboutProblem topic = iota // why the copy neither leads nor streams
+	aboutDisk
 	aboutModule
 	aboutRestart
 	aboutSettings
@@ -165,9 +167,12 @@ func (in *instance) stopTask() {
 	}
 }
 
-// measure keeps the size of the copy up to date, and its log bounded.
+// measure keeps the size of the copy and the warning about its disk up to date, and its log bounded.
 func (in *instance) measure(ctx context.Context) {
 	for interval := tick; ; interval = min(2*interval, measureInterval) { // a new copy grows at first
+		if disk := (syscall.Statfs_t{}); syscall.Statfs(in.server.data, &disk) == nil { // a new copy has no directory yet
+			in.warn(aboutDisk, "%s", diskWarning(in.server.data, disk.Bavail*uint64(disk.Bsize), disk.Blocks*uint64(disk.Bsize)))
+		}
 		var bytes int64
 		_ = filepath.WalkDir(in.server.path("base"), func(_ string, e fs.DirEntry, err error) error {
 			if err == nil {
@@ -187,6 +192,14 @@ func (in *instance) measure(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// diskWarning returns "" if enough bytes are free. The text has no changing numbers, because each new one is logged.
+func diskWarning(dir string, free, size uint64) string {
+	if limit := min(lowDiskBytes, size/lowDiskShare); free < limit {
+		return fmt.Sprintf("the disk of %s is almost full (less than %d MiB free): make room, but delete nothing in pg_wal", dir, limit>>20)
+	}
+	return ""
 }
 
 // checkData verifies that the data directory is the one that the state describes. If it has disappeared, the copy is lost.

@@ -121,9 +121,12 @@ func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err
 	restart := in.server.newestHistory() > at.Epoch || len(pending) > 0 && !in.state.Load().Paused
 	if restart {
 		local.close()
-		if err := in.restartForPromotion(ctx, at.Epoch); err != nil {
-			return nil, err
-		}
+		err = in.restartForPromotion(ctx, at.Epoch)
+	} else {
+		err = in.checkListening(ctx, conn)
+	}
+	if err != nil {
+		return nil, err
 	}
 	if err := errors.Join(in.markPrimary(c), in.server.reserveTimelines(at.Epoch, shard.Epoch(c.History))); err != nil {
 		return nil, err
@@ -242,7 +245,7 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 		return err
 	}
 	defer conn.Close(ctx)
-	if err := ensureSlots(ctx, conn, c); err != nil {
+	if err := p.ensureSlots(ctx, conn); err != nil {
 		return err
 	}
 	lsn, err := barrier(ctx, conn, c)

@@ -52,6 +52,9 @@ const (
 	logTailBytes = 16 << 10
 	// slotDiskShare is the part of the file system that slots may fill with WAL: one in this many bytes.
 	slotDiskShare = 4
+	// A disk is almost full if less than lowDiskBytes, which is the default of max_wal_size, and less than one in lowDiskShare bytes are free.
+	lowDiskBytes = 1 << 30
+	lowDiskShare = 10
 	// maxSocketPath is the limit of Linux for the path of a Unix socket.
 	maxSocketPath = 107
 )

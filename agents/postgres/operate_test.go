@@ -73,7 +73,7 @@ func TestSettings(t *testing.T) {
 	c.healthy()
 	c.transfer(p)
 	p.awaitValue("show max_connections", "60")
-	p.wantLog("settings or logical slots need a restart", 1)
+	p.wantLog("need a restart", 1)
 }
 
 // wantRestartsApart checks that one standby streamed again before the other stopped.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -31,6 +32,8 @@ type primary struct {
 	open    atomic.Bool // a majority has the first record
 	fenced  atomic.Bool // the server has loaded the module
 	members atomic.Pointer[shard.Copy]
+
+	lacksSlots atomic.Bool // some members have none
 }
 
 // watchPrimary starts the task. It kills the server if that hangs or stays without a lease.
@@ -175,14 +178,14 @@ func (p *primary) upkeep(ctx context.Context, conn *pgx.Conn) {
 		p.fenced.Store(module)
 	}
 	if err == nil && !p.in.state.Load().Paused {
-		err = errors.Join(p.in.reconfigure(), p.renewLostSlots(ctx, conn))
+		err = errors.Join(p.in.reconfigure(), p.repairSlots(ctx, conn))
 	}
 	if err != nil && ctx.Err() == nil {
 		p.in.log.Warn("upkeep of the primary failed", "error", err)
 	}
 }
 
-// inspectSettings updates the warnings about the module and about parameters that need a restart, which happens at the given time.
+// inspectSettings updates the warnings about the module and about what needs a restart, which happens at the given time.
 func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restarts string) (module bool, err error) {
 	var requests uint64
 	var weakened string
@@ -194,7 +197,7 @@ func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restart
 	).Scan(&module, &requests, &weakened); err != nil {
 		return false, err
 	}
-	if err := checkConfigFiles(ctx, conn); conn.IsClosed() || ctx.Err() != nil {
+	if err := errors.Join(checkConfigFiles(ctx, conn), in.checkListening(ctx, conn)); conn.IsClosed() || ctx.Err() != nil {
 		return false, errors.Join(err, ctx.Err())
 	} else if err != nil {
 		in.warn(aboutSettings, "%v", err)
@@ -214,6 +217,9 @@ func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restart
 		in.warn(aboutModule, holes+": it is loaded at the next restart")
 	}
 	pending, err := pendingRestart(ctx, conn)
+	if in.server.outdated() {
+		pending = append(pending, "an update of PostgreSQL")
+	}
 	if len(pending) == 0 {
 		in.warn(aboutRestart, "")
 	} else {
@@ -239,4 +245,19 @@ func checkConfigFiles(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	return fmt.Errorf("no reload has an effect: %s", *problem)
+}
+
+// checkListening returns an error if the server refuses connections at the address of its node. As a primary, it would wait for its standbys in vain.
+func (in *instance) checkListening(ctx context.Context, conn *pgx.Conn) error {
+	var addresses string
+	if err := conn.QueryRow(ctx, "show listen_addresses").Scan(&addresses); err != nil || addresses == in.host || addresses == "*" {
+		return err
+	}
+	probe, err := (&net.Dialer{Timeout: tick}).DialContext(ctx, "tcp", net.JoinHostPort(in.host, fmt.Sprint(in.port)))
+	if errors.Is(err, syscall.ECONNREFUSED) {
+		return fmt.Errorf("the server does not listen on %s, but on %q: correct listen_addresses", in.host, addresses)
+	} else if err == nil {
+		_ = probe.Close()
+	}
+	return nil // other errors, such as a slow resolver, must not prevent a failover
 }

@@ -65,7 +65,19 @@ func (s server) owns(pid int, dir string) bool {
 		target, _ := os.Readlink(fmt.Sprintf("/proc/%d/%s", pid, name)) // fails for other users' processes, and for zombies
 		return strings.TrimSuffix(target, " (deleted)")
 	}
-	return link("cwd") == dir && filepath.Base(link("exe")) == "postgres"
+	if link("cwd") != dir || filepath.Base(link("exe")) != "postgres" {
+		return false
+	}
+	// In a container, the same path may name another directory.
+	ours, err := os.Stat(dir)
+	theirs, theirErr := os.Stat(fmt.Sprintf("/proc/%d/root%s", pid, dir))
+	return err != nil || theirErr != nil || os.SameFile(ours, theirs)
+}
+
+// outdated reports whether the program of the running postmaster has been replaced, as by a minor update.
+func (s server) outdated() bool {
+	program, _ := os.Readlink(fmt.Sprintf("/proc/%d/exe", s.readPIDFile().pid)) // fails if it has exited
+	return strings.HasSuffix(program, " (deleted)") && exists(filepath.Join(s.bin, "postgres"))
 }
 
 // realPath resolves symbolic links, also if the data directory was deleted.
@@ -162,13 +174,14 @@ func (s server) exitError(lines *regexp.Regexp) error {
 	defer f.Close()
 	_, _ = f.Seek(-logTailBytes, io.SeekEnd) // a shorter log is read from its start
 	tail, _ := io.ReadAll(f)
-	reason := ""
+	reason, panicked := "", false
 	for _, m := range lines.FindAllSubmatch(tail, -1) {
 		switch line := string(m[1]) + string(m[2]); {
 		case strings.HasPrefix(line, "database system is ready"):
-			reason = ""
+			reason, panicked = "", false
+		case panicked && strings.Contains(line, "terminated by signal 6:"): // that is how a PANIC ends
 		case !strings.HasPrefix(line, "terminating ") && !strings.HasPrefix(line, "the database system is"): // those are consequences
-			reason = "; its last error: " + line
+			reason, panicked = "; its last error: "+line, bytes.HasPrefix(m[0], []byte("PANIC"))
 		}
 	}
 	return fmt.Errorf("%w%s (see %s)", errNotRunning, reason, s.log)

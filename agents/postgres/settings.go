@@ -204,8 +204,10 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 		"wal_receiver_timeout":   "10s",
 		"wal_sender_timeout":     "10s",
 	}
-	if st.Adopted == 0 {
-		p["listen_addresses"], p["unix_socket_directories"] = in.host, a.cfg.Directory
+	p["listen_addresses"], p["unix_socket_directories"] = in.host, a.cfg.Directory
+	if st.Adopted != 0 {
+		p["listen_addresses"], p["unix_socket_directories"] = st.Addresses, st.Sockets
+		maps.DeleteFunc(p, func(_, value string) bool { return value == "" }) // its own files have them
 	}
 	maps.Copy(p, a.settings.Load().Parameters)
 	maps.Copy(p, fixedParameters)

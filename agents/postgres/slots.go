@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/cairndb/cairn/shard"
 )
@@ -17,7 +18,10 @@ import (
 // The primary has a physical slot for each other member. Logical slots belong to users. A consumer that finds its slot gone after a failover creates a new one,
 // and silently skips the changes in between. So each standby keeps a copy of every logical slot, and advances it with the original.
 
-const slotPattern = `^cairn_r\d+$`
+const (
+	slotPattern           = `^cairn_r\d+$`
+	insufficientResources = "53" // class of SQLSTATE
+)
 
 // ensureSlots gives the primary exactly the physical slots for c's members.
 func ensureSlots(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
@@ -35,6 +39,21 @@ func ensureSlots(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
 	return err
 }
 
+// ensureSlots only warns if the server lacks the resources for a slot, such as disk space. That delays a new copy. An error of Confirm would also prevent
+// the hand-over to a healthy node.
+func (p *primary) ensureSlots(ctx context.Context, conn *pgx.Conn) error {
+	err := ensureSlots(ctx, conn, *p.members.Load())
+	if e, ok := errors.AsType[*pgconn.PgError](err); ok && strings.HasPrefix(e.Code, insufficientResources) {
+		p.lacksSlots.Store(true)
+		p.in.warn(aboutSlots, "a new copy waits for its slot: %s", e.Message)
+		return nil
+	}
+	if err == nil && p.lacksSlots.Swap(false) {
+		p.in.warn(aboutSlots, "")
+	}
+	return err
+}
+
 // dropSlots drops the agent's physical slots that meet a condition, and ends their connections.
 func dropSlots(ctx context.Context, conn *pgx.Conn, condition string, args ...any) error {
 	return poll(ctx, func() (bool, error) {
@@ -45,19 +64,23 @@ func dropSlots(ctx context.Context, conn *pgx.Conn, condition string, args ...an
 	})
 }
 
-// renewLostSlots replaces the slots that have exceeded max_slot_wal_keep_size. Their standbys are cloned when they return.
-func (p *primary) renewLostSlots(ctx context.Context, conn *pgx.Conn) error {
+// repairSlots creates missing slots, and replaces those that have exceeded max_slot_wal_keep_size. Their standbys are cloned when they return.
+func (p *primary) repairSlots(ctx context.Context, conn *pgx.Conn) error {
 	var lost []string
-	if err := conn.QueryRow(ctx, "select array_agg(slot_name::text order by slot_name) from pg_replication_slots where wal_status = 'lost'").Scan(&lost); err != nil || len(lost) == 0 {
+	if err := conn.QueryRow(ctx, "select array_agg(slot_name::text order by slot_name) from pg_replication_slots where wal_status = 'lost'").Scan(&lost); err != nil {
 		return err
 	}
-	p.in.warn(aboutSlots, "the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: a standby is cloned again, other consumers must resynchronize",
-		strings.Join(lost, ", "))
+	if len(lost) > 0 {
+		p.in.warn(aboutSlots, "the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: a standby is cloned again, other consumers must resynchronize",
+			strings.Join(lost, ", "))
+	} else if !p.lacksSlots.Load() {
+		return nil
+	}
 	if !p.in.calls.TryAcquire(1) { // Confirm changes the slots too
 		return nil
 	}
 	defer p.in.calls.Release(1)
-	return errors.Join(dropSlots(ctx, conn, "wal_status = 'lost'"), ensureSlots(ctx, conn, *p.members.Load()))
+	return errors.Join(dropSlots(ctx, conn, "wal_status = 'lost'"), p.ensureSlots(ctx, conn))
 }
 
 // logicalSlot is a logical slot that has a consistent point.

@@ -324,7 +324,7 @@ const sqlStandbyNeedsRestart = `pending_restart and (source <> 'command line' or
 	select from pg_file_settings f
 	where f.name = s.name and f.sourcefile like '%/postgresql.auto.conf' and substring(f.setting from '^\d+$')::numeric > substring(s.setting from '^\d+$')::numeric))`
 
-// upkeep repairs settings and slots, and restarts the server if they need that.
+// upkeep repairs settings and slots, and restarts the server if they or an update of PostgreSQL need that.
 func (s *standby) upkeep(task context.Context) error {
 	ctx, cancel := context.WithTimeout(task, queryTimeout)
 	defer cancel()
@@ -354,13 +354,13 @@ func (s *standby) upkeep(task context.Context) error {
 	if err := s.reconfigure(); err != nil {
 		return err
 	}
-	if ok, err := s.lockRestart(ctx, leader, mayRestart && (pending || len(slots) > 0)); !ok {
+	if ok, err := s.lockRestart(ctx, leader, mayRestart && (pending || len(slots) > 0 || s.server.outdated())); !ok {
 		return err
 	}
 	s.agent.applying.Lock() // the apply that has caused the restart may still be checking the server
 	s.observe(func(o *observation) { o.streaming = false })
 	s.agent.applying.Unlock()
-	if err := s.stop(task, "settings or logical slots need a restart"); err != nil {
+	if err := s.stop(task, "settings, logical slots or an update need a restart"); err != nil {
 		return err
 	}
 	return s.installSlots(slots)

@@ -49,6 +49,7 @@ type state struct {
 	// Only for a server that was adopted.
 	Adopted             shard.Epoch // it is not restarted for settings during this epoch
 	ConfigFile, HBAFile string
+	Addresses, Sockets  string // listen_addresses and unix_socket_directories, if a start by the agent would lose them
 }
 
 // hasData reports whether the agent runs a server on the copy's files.

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math/bits"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -86,6 +87,55 @@ func TestMergeParametersKeepsOnlyForeignEntries(t *testing.T) {
 	got, _ := mergeParameters("# comment\nWork_Mem = '1MB'\nlock_timeout = '3s'\nport = '1'\ncairn.managed = 'cairn.managed,work_mem'\n", map[string]string{"port": `it's`})
 	if _, got, _ = strings.Cut(got, "\n"); got != "lock_timeout = '3s'\nport = 'it''s'\n" {
 		t.Errorf("got %q", got)
+	}
+}
+
+func TestExitErrorNamesTheCause(t *testing.T) {
+	const aborted = "LOG:  server process (PID 7) was terminated by signal 6: Aborted\n"
+	s := server{log: filepath.Join(t.TempDir(), "log")}
+	for log, want := range map[string]string{
+		"PANIC:  No space left on device\n" + aborted:                 "No space left",
+		"FATAL:  role \"x\" does not exist\n" + aborted:               "signal 6",
+		"PANIC:  earlier\nLOG:  database system is ready\n" + aborted: "signal 6",
+	} {
+		if err := os.WriteFile(s.log, []byte(log), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if err := s.exitError(startFailure); !strings.Contains(err.Error(), want) {
+			t.Errorf("%q: got %v, want %q", log, err, want)
+		}
+	}
+}
+
+func TestOnlySmallShareAndAmountOfDiskWarn(t *testing.T) {
+	for _, c := range []struct {
+		free, size uint64
+		want       bool
+	}{{0, 400 << 20, true}, {100 << 20, 400 << 20, false}, {900 << 20, 1 << 40, true}, {10 << 30, 1 << 40, false}} {
+		if got := diskWarning("data", c.free, c.size); (got != "") != c.want {
+			t.Errorf("%d of %d bytes free: got %q, want a warning: %t", c.free, c.size, got, c.want)
+		}
+	}
+}
+
+func TestServerInContainerWithSamePathIsNotOwned(t *testing.T) {
+	s := server{data: t.TempDir()}
+	program := filepath.Join(t.TempDir(), "postgres")
+	for mount, want := range map[string]int{"true": 1, "mount -t tmpfs tmpfs $1": 0} {
+		cmd := exec.Command("unshare", "--mount", "sh", "-ec", mount+`; cp /bin/sh $0; cd $1; exec $0 -c 'echo ready; read line'`, program, s.data)
+		stdin, _ := cmd.StdinPipe()
+		stdout, _ := cmd.StdoutPipe()
+		if err := cmd.Start(); err != nil {
+			t.Skip(err)
+		}
+		_, err := fmt.Fscanln(stdout, new(string))
+		got := len(s.processes())
+		_, _ = stdin.Close(), cmd.Wait()
+		if err != nil {
+			t.Skip("needs the right to mount")
+		} else if got != want {
+			t.Errorf("after %q: the server has %d processes, want %d", mount, got, want)
+		}
 	}
 }
 

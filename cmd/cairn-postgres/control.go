@@ -39,6 +39,7 @@ func controlHandler(a *postgres.Agent) http.Handler {
 		})
 	}
 	handle("/status", func(*http.Request) (any, error) { return a.Reports(), nil })
+	handle("/version", func(*http.Request) (any, error) { return version, nil })
 	handle("/release", func(req *http.Request) (any, error) { return nil, a.Release(req.Context()) })
 	handle("/stop", func(*http.Request) (any, error) { return nil, syscall.Kill(os.Getpid(), syscall.SIGTERM) })
 	handle("/settings", func(req *http.Request) (any, error) {
@@ -91,6 +92,10 @@ func newStatus() *cobra.Command {
 		}
 		if *format == "json" {
 			return json.NewEncoder(os.Stdout).Encode(all)
+		}
+		running := "an earlier version"
+		if _ = control(ctx, cfg, "/version", nil, &running); running != version { // the first agents do not report it
+			fmt.Fprintf(os.Stderr, "warning: the agent runs %s, and this program is %s: see cairn-postgres stop --help\n", running, version)
 		}
 		if len(all) == 0 {
 			fmt.Printf("this node has no copies: if the group does not exist, run cairn shard-group create %s --storage postgres\n", cfg.Group)
@@ -151,7 +156,11 @@ func newStop() *cobra.Command {
 	return withConfig(&cobra.Command{
 		Use:   "stop FILE",
 		Short: "Stop the agent and its servers",
-		Long:  `Stop the agent and its servers, and return when they have exited. Stop cairn start --postgres first: it hands over the primaries, and would start a new agent.`,
+		Long: `Stop the agent and its servers, and return when they have exited. Stop cairn start --postgres first: it hands over the primaries, and would start a new agent.
+
+The agent outlives its node, and so keeps its version. As the node's --restart-command, this lets cairn upgrade start and cairn restart replace it.`,
+		Example: `  cairn-postgres stop /etc/cairn/postgres.yaml
+  cairn start --store /var/lib/cairn --postgres /etc/cairn/postgres.yaml --restart-command 'cairn-postgres stop /etc/cairn/postgres.yaml'`,
 	}, func(ctx context.Context, cfg postgres.Config) error {
 		if err := control(ctx, cfg, "/stop", nil, nil); errors.Is(err, errNoAgent) {
 			return err

@@ -13,7 +13,11 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/internal/base"
 )
+
+// version is the version of this binary. The linker can replace it: -X main.version=0.2.1.
+var version = base.Release
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -33,7 +37,7 @@ FILE is YAML:
     shared_buffers: 1GB
   pg_hba:
     - host all all 10.0.0.0/8 scram-sha-256`,
-		SilenceErrors: true, SilenceUsage: true,
+		Version: version, SilenceErrors: true, SilenceUsage: true,
 		PersistentPreRun: func(*cobra.Command, []string) { code = 1 },
 	}
 	root.AddCommand(newRun(), newStatus(), newReload(), newStop(), newRelease(), newInstallModule(), newDescribe())

@@ -69,7 +69,7 @@ func run(ctx context.Context, cfg postgres.Config) (err error) {
 		go func() { _ = s.Serve(l) }() // returns when the server is closed
 		defer s.Close()
 	}
-	log.Info("agent started", "group", cfg.Group, "listen", cfg.Listen, "http", cfg.HTTP, "bin_dir", cfg.BinDir)
+	log.Info("agent started", "version", version, "group", cfg.Group, "listen", cfg.Listen, "http", cfg.HTTP, "bin_dir", cfg.BinDir)
 	if err := agent.Serve(ctx, cfg.Socket(), a); err != nil {
 		return err
 	}

@@ -129,19 +129,21 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 		return runLauncher(ctx, f.store, f.binaries, cfg.Logger)
 	}
 	systemd := takeNotifier(e, cfg.Logger)
+	running, stopped := context.WithCancel(ctx)
+	defer stopped()
 	if f.postgres != "" {
 		agent, err := findPostgresAgent(f.postgres)
 		if err != nil {
 			return &usageError{[]error{err}}
 		}
 		cfg.Shards = append(cfg.Shards, agent.group)
-		go agent.supervise(ctx, cfg.Logger)
+		go agent.supervise(running, cfg.Logger)
 	}
 	if e.getenv("GOGC") == "" {
 		paceGC()
 	}
 	p := &process{store: f.store, binaries: f.binaries, launcher: launcher, command: f.restartCommand, supervised: f.supervised || f.binaries != "",
-		systemd: systemd, log: cfg.Logger, requested: make(chan *metapb.RestartTarget, 1)}
+		systemd: systemd, log: cfg.Logger, onStopped: stopped, requested: make(chan *metapb.RestartTarget, 1)}
 	cfg.Process = p
 	return withExitCode(runNode(ctx, e, cfg, p, f.pprof))
 }

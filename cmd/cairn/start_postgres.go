@@ -5,7 +5,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"io"
 	"log/slog"
 	"net"
 	"os"
@@ -18,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/node/shards"
 )
 
-// agentRestartInterval separates the starts of an agent that keeps failing.
+// agentRestartInterval separates the checks for a running agent, and so the starts of one that keeps failing.
 const agentRestartInterval = time.Second
 
 // postgresAgent is the process cairn-postgres, for cairn start --postgres.
@@ -55,11 +54,12 @@ func (a *postgresAgent) supervise(ctx context.Context, log *slog.Logger) {
 	for ctx.Err() == nil {
 		notBefore := time.After(agentRestartInterval)
 		if conn, err := net.Dial("unix", a.group.Socket); err == nil {
-			_, _ = io.Copy(io.Discard, conn) // until the agent exits, or closes the idle connection
-			_ = conn.Close()
+			_ = conn.Close() // an agent that stops would wait for the handshake
 		} else {
 			log.Info("starting the PostgreSQL agent", "log", logFile)
-			log.Warn("the PostgreSQL agent has exited", "error", a.run(logFile), "log", logFile)
+			if err := a.run(logFile); ctx.Err() == nil {
+				log.Warn("the PostgreSQL agent has exited", "error", err, "log", logFile)
+			}
 		}
 		select {
 		case <-notBefore:

@@ -71,6 +71,7 @@ type process struct {
 	systemd    notifier
 	log        *slog.Logger
 	requested  chan *metapb.RestartTarget // capacity 1: a node restarts once
+	onStopped  func()                     // ends the supervision of agents, which the command may stop
 }
 
 // Restart implements delivery.Process.
@@ -163,6 +164,7 @@ func (p *process) endTrial() {
 
 // restart runs the operator's command after the node has stopped, then ends or replaces this process.
 func (p *process) restart(ctx context.Context) error {
+	p.onStopped()
 	if p.command != "" {
 		limited, cancel := context.WithTimeout(ctx, restartCommandTimeout)
 		defer cancel()

@@ -1,0 +1,129 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"syscall"
+	"testing"
+)
+
+// The steps are those of docs/postgres-reference.md. The restored server must keep its address when the agent restarts it.
+func TestRestoreFromBackup(t *testing.T) {
+	c := startCluster(t, nil)
+	source := c.primary()
+	source.exec("insert into t values ('saved')")
+	backup := source.ownDir("backup") + "/data"
+	source.byHand("pg_basebackup", "-h", source.path("pg"), "-p", "6432", "-D", backup, "--checkpoint=fast", "--no-sync")
+	for _, m := range c.machines {
+		m.kill()
+	}
+
+	c = newCluster(t, 3)
+	for _, m := range c.machines {
+		m.config["adopt"] = map[int]string{0: m.ownDir("old") + "/data"}
+	}
+	p := c.machines[0]
+	data := p.path("old/data")
+	p.byHand("mv", backup, data)
+	p.byHand("rm", "-f", data+"/standby.signal", data+"/postgresql.auto.conf")
+	p.byHand("pg_ctl", "start", "-D", data, "-l", p.path("old/log"), "-t", "90", "-o", fmt.Sprintf("-h %s -p 6432 -k %s", p.ip, p.path("old")))
+	for _, m := range c.machines {
+		m.start()
+	}
+	c.create()
+	c.awaitRows("saved")
+	c.transfer(c.machines[1])
+	c.awaitRows("saved")
+	p.awaitValue("show unix_socket_directories", p.path("old"))
+}
+
+func TestUpdateRestartsStandbys(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3)
+	programs := filepath.Join(c.dir, "programs") // with the name bin, PostgreSQL would look for its libraries beside it
+	update := func() {
+		t.Helper()
+		_, err := run(exec.Command("cp", "--remove-destination", filepath.Join(*binDir, "postgres"), programs))
+		c.must(err)
+	}
+	_, err := run(exec.Command("cp", "--recursive", "--symbolic-link", *binDir, programs))
+	c.must(errors.Join(err, os.Chmod(programs, 0o755)))
+	update()
+	for _, m := range c.machines {
+		m.config["bin_dir"] = programs
+		m.start()
+	}
+	c.create()
+	awaitUpdated := func(machines []*machine) {
+		t.Helper()
+		for _, m := range machines {
+			c.await("the new program on "+m.name, func() error {
+				program, err := os.Readlink(fmt.Sprintf("/proc/%d/exe", m.postmaster()))
+				if err == nil && filepath.Base(program) != "postgres" {
+					err = errors.New("it runs " + program)
+				}
+				return err
+			})
+		}
+	}
+	p := c.healthy()
+	update()
+	awaitUpdated(c.others(p))
+	c.awaitOutput("shard show pg/0", "an update of PostgreSQL: applied when the server restarts at its next hand-over")
+	c.transfer(c.others(c.healthy())[0])
+	awaitUpdated(c.machines)
+}
+
+func TestRestartCommandReplacesAgent(t *testing.T) {
+	c := startCluster(t, func(m *machine) { // the command fails if the stopped node starts another agent
+		m.flags = []string{"--restart-command", fmt.Sprintf("%[1]s stop %[2]s && sleep 2 && ! %[1]s status %[2]s", filepath.Join(tools, "cairn-postgres"), m.path("postgres.yaml"))}
+	})
+	m := c.others(c.primary())[0]
+	m.stopCairn(syscall.SIGTERM) // the next node finds an agent that it has not started
+	m.start()
+	c.healthy()
+	c.await("the restart", func() error { // skips a node that still counts as down
+		out, err := c.try("restart", "--nodes", m.name, "--wait", "--settle", "1s", "--bake", "3s", "--deadline", "90s", "--max-slowdown", "0")
+		return errors.Join(err, contains(out, "1 of 1 nodes changed"), contains(m.read("pg/agent.log"), "stopping the servers"))
+	})
+}
+
+func TestServerThatDoesNotListenDoesNotLead(t *testing.T) {
+	c := startCluster(t, nil)
+	p := c.primary()
+	deaf, other := c.others(p)[0], c.others(p)[1]
+	deaf.parameters["listen_addresses"] = ""
+	c.await("the reload", func() error { _, err := deaf.agent("reload"); return err })
+	c.awaitOutput("shard show pg/0", "the server does not listen on "+deaf.ip)
+
+	// Only that copy and the primary have the last commit, so Cairn chooses it first.
+	other.kill()
+	p.exec("insert into t values ('a')")
+	p.kill()
+	other.start()
+	c.await("the refusal", func() error { return contains(deaf.read("cairn.log"), "cannot lead: the server does not listen") })
+}
+
+// Like a full disk, a lack of slots keeps a new copy from starting.
+func TestPrimaryWithoutRoomForSlotHandsOver(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.parameters["max_replication_slots"] = 3 })
+	p := c.primary()
+	p.exec("select pg_create_physical_replication_slot('last')")
+	standbys := c.others(p)
+	c.add().start()
+	c.await("the move", func() error {
+		_, err := c.try("shard", "move", "pg/0", "--to", standbys[0].name+","+standbys[1].name+",db4")
+		return err
+	})
+	c.awaitOutput("shard show pg/0", "a new copy waits for its slot: all replication slots are in use")
+	c.await("the hand-over", func() error {
+		_, _ = c.try("shard", "transfer", "pg/0", "--to", standbys[0].name)
+		return contains(p.read("pg/agent.log"), "handing over")
+	})
+	c.await("the new copy", func() error { return c.machines[3].check("/health") })
+}
