@@ -179,6 +179,7 @@ func (n *Node) open() (err error) {
 	n.server, err = server.NewServer(server.Config{
 		Bootstrap: bootstrap{n.joiner, n}, Logger: n.cfg.Logger, MaxRequestBytes: n.cfg.MaxRequestBytes, MaxTxnOps: n.cfg.MaxTxnOps, Bound: n.keyspaceByPort,
 		Acceptor: n.creds, Guard: n.guard, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(), Tracer: n.tracer, GRPCGo: n.cfg.GRPCGo,
+		UnixMicros: n.faults.unixMicros,
 	})
 	if err != nil {
 		return err

@@ -3682,6 +3682,8 @@ type NodeEntry struct {
 	Security      Security               `protobuf:"varint,20,opt,name=security,proto3,enum=cairn.cluster.v1.Security" json:"security,omitempty"`
 	Supports      []*SupportEntry        `protobuf:"bytes,4,rep,name=supports,proto3" json:"supports,omitempty"`
 	Report        *metapb.NodeReport     `protobuf:"bytes,15,opt,name=report,proto3" json:"report,omitempty"`
+	UnixMicros    int64                  `protobuf:"varint,21,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // the node's wall clock when it responded; 0: unknown
+	Alarms        []string               `protobuf:"bytes,22,rep,name=alarms,proto3" json:"alarms,omitempty"`                            // the cluster's alarms, as known to the node: NOSPACE, CORRUPT
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3754,6 +3756,20 @@ func (x *NodeEntry) GetSupports() []*SupportEntry {
 func (x *NodeEntry) GetReport() *metapb.NodeReport {
 	if x != nil {
 		return x.Report
+	}
+	return nil
+}
+
+func (x *NodeEntry) GetUnixMicros() int64 {
+	if x != nil {
+		return x.UnixMicros
+	}
+	return 0
+}
+
+func (x *NodeEntry) GetAlarms() []string {
+	if x != nil {
+		return x.Alarms
 	}
 	return nil
 }
@@ -4168,6 +4184,8 @@ type NodeStatusResponse struct {
 	Copying       []*ShardCopying        `protobuf:"bytes,7,rep,name=copying,proto3" json:"copying,omitempty"`
 	Events        *ListEventsResponse    `protobuf:"bytes,8,opt,name=events,proto3" json:"events,omitempty"`
 	Report        *metapb.NodeReport     `protobuf:"bytes,15,opt,name=report,proto3" json:"report,omitempty"`
+	UnixMicros    int64                  `protobuf:"varint,21,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // as in NodeEntry
+	Alarms        []string               `protobuf:"bytes,22,rep,name=alarms,proto3" json:"alarms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4268,6 +4286,20 @@ func (x *NodeStatusResponse) GetEvents() *ListEventsResponse {
 func (x *NodeStatusResponse) GetReport() *metapb.NodeReport {
 	if x != nil {
 		return x.Report
+	}
+	return nil
+}
+
+func (x *NodeStatusResponse) GetUnixMicros() int64 {
+	if x != nil {
+		return x.UnixMicros
+	}
+	return 0
+}
+
+func (x *NodeStatusResponse) GetAlarms() []string {
+	if x != nil {
+		return x.Alarms
 	}
 	return nil
 }
@@ -5118,14 +5150,17 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x121\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x1b.cairn.cluster.v1.NodeEntryR\x05nodes\x124\n" +
 	"\x06ranges\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.RangeEntryR\x06ranges\x12E\n" +
-	"\fshard_groups\x18\x04 \x03(\v2\".cairn.cluster.v1.ShardGroupStatusR\vshardGroups\"\x95\x02\n" +
+	"\fshard_groups\x18\x04 \x03(\v2\".cairn.cluster.v1.ShardGroupStatusR\vshardGroups\"\xce\x02\n" +
 	"\tNodeEntry\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\x126\n" +
 	"\bsecurity\x18\x14 \x01(\x0e2\x1a.cairn.cluster.v1.SecurityR\bsecurity\x12:\n" +
 	"\bsupports\x18\x04 \x03(\v2\x1e.cairn.cluster.v1.SupportEntryR\bsupports\x121\n" +
-	"\x06report\x18\x0f \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\"\xad\x01\n" +
+	"\x06report\x18\x0f \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\x12\x1f\n" +
+	"\vunix_micros\x18\x15 \x01(\x03R\n" +
+	"unixMicros\x12\x16\n" +
+	"\x06alarms\x18\x16 \x03(\tR\x06alarms\"\xad\x01\n" +
 	"\fSupportEntry\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x1f\n" +
 	"\vleft_micros\x18\x02 \x01(\x03R\n" +
@@ -5166,7 +5201,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06ranges\x18\x01 \x01(\bR\x06ranges\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12;\n" +
 	"\x06shards\x18\x03 \x01(\v2#.cairn.cluster.v1.ListShardsRequestR\x06shards\x12;\n" +
-	"\x06events\x18\x04 \x01(\v2#.cairn.cluster.v1.ListEventsRequestR\x06events\"\xc3\x04\n" +
+	"\x06events\x18\x04 \x01(\v2#.cairn.cluster.v1.ListEventsRequestR\x06events\"\xfc\x04\n" +
 	"\x12NodeStatusResponse\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12;\n" +
 	"\breplicas\x18\x02 \x03(\v2\x1f.cairn.cluster.v1.ReplicaStatusR\breplicas\x124\n" +
@@ -5177,7 +5212,10 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\bsecurity\x18\x14 \x01(\x0e2\x1a.cairn.cluster.v1.SecurityR\bsecurity\x128\n" +
 	"\acopying\x18\a \x03(\v2\x1e.cairn.cluster.v1.ShardCopyingR\acopying\x12<\n" +
 	"\x06events\x18\b \x01(\v2$.cairn.cluster.v1.ListEventsResponseR\x06events\x121\n" +
-	"\x06report\x18\x0f \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\"\x8d\x05\n" +
+	"\x06report\x18\x0f \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\x12\x1f\n" +
+	"\vunix_micros\x18\x15 \x01(\x03R\n" +
+	"unixMicros\x12\x16\n" +
+	"\x06alarms\x18\x16 \x03(\tR\x06alarms\"\x8d\x05\n" +
 	"\fStoreMetrics\x12\x14\n" +
 	"\x05syncs\x18\x01 \x01(\x04R\x05syncs\x12#\n" +
 	"\rbytes_written\x18\x02 \x01(\x04R\fbytesWritten\x12\x1d\n" +

@@ -183,7 +183,7 @@ func (h *hostFlag) explain(what string, err error) error {
 		if problem := h.tlsProblem(); problem != "" {
 			return fmt.Errorf("%s: the node at %s %s", what, h.address, problem)
 		}
-		return fmt.Errorf("%s: cannot reach the node at %s: %s: check --host, and that the node is running",
+		return fmt.Errorf("%s: cannot reach the node at %s: %s: check --host, and that the node is running, or ask another node",
 			what, h.address, status.Convert(membership.Unreachable(context.Background(), h.address, unreachable.error)).Message())
 	case codes.DeadlineExceeded:
 		return fmt.Errorf("%s: the request to the node at %s timed out: try again, or try another node with --host", what, h.address)

@@ -170,6 +170,9 @@ func (v *nodesView) table(names *nodeDirectory) [][]string {
 		replicas, leaders, disk, heartbeat := "-", "-", "-", "-"
 		if l := n.Load; l != nil {
 			replicas, leaders = strconv.FormatUint(l.Replicas, 10), strconv.FormatUint(l.Leaders, 10)
+			if n.State == "suspect" || n.State == "failed" {
+				leaders = "-" // the load is that of its last heartbeat
+			}
 			if l.DiskBytes > 0 {
 				disk = fmt.Sprintf("%d%% of %s", l.DiskUsed*100/l.DiskBytes, bytesString(l.DiskBytes))
 			}

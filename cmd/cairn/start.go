@@ -193,8 +193,11 @@ func (f *startFlags) register(c *cobra.Command) {
 	_ = fs.MarkHidden("pprof") // the flag was just defined
 }
 
-// withExitCode adds exitPermanent to errors that a restart of the node cannot fix.
+// withExitCode adds exitPermanent to errors that a restart of the node cannot fix, and the next step if the store is corrupt.
 func withExitCode(err error) error {
+	if _, corrupt := errors.AsType[*base.Corruption](err); corrupt {
+		err = fmt.Errorf("%w: if the other nodes have a quorum, move the store directory away and start this node once with --replace-lost", err)
+	}
 	if node.IsPermanent(err) {
 		return &exitError{exitPermanent, err.Error()}
 	}

@@ -1,11 +1,14 @@
 package main
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -23,10 +26,11 @@ func newStatus(e env) *cobra.Command {
 		Use:   "status",
 		Short: "Show the cluster's nodes and ranges",
 		Long: `Show the cluster's nodes and shard groups, and with --ranges its ranges, as the node at --host sees them now. It queries all other nodes.
+The last lines name each problem that it finds, and the next step. The exit code is 0 even then.
 
   STATE      state of the node in the cluster's records, as in cairn node ls
   REACHABLE  whether the node responded just now, and if not, why
-  DETACHED   nodes whose storage agent does not answer: see cairn shard-group show
+  DETACHED   nodes whose database (storage agent) does not answer: see cairn shard-group show
 
   LEASE      time left on the leader's lease, and the nodes that support it
              unlimited: the leader is the only voter
@@ -41,18 +45,54 @@ func newStatus(e env) *cobra.Command {
 	}
 	ranges := c.Flags().Bool("ranges", false, "also show the ranges")
 	runWithClient(c, e, statusTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, _ []string, out printer) error {
-		resp, err := cl.Status(ctx, &clusterpb.StatusRequest{Ranges: *ranges, ShardGroups: true})
+		d, err := collectStatus(ctx, cl, *ranges)
 		if err != nil {
 			return err
 		}
-		v := toStatusView(resp)
+		v := toStatusView(d.status)
+		v.Problems = d.diagnose()
 		if out.json {
 			return out.encode(v)
 		}
-		out.nodes = statusNames(resp)
-		return out.status(v, *ranges)
+		out.nodes = statusNames(d.status)
+		if err := out.status(v, *ranges); err != nil {
+			return err
+		}
+		return out.problems(v.Problems)
 	})
 	return c
+}
+
+// collectStatus requests the status, and what else helps to find problems. Only the status has to succeed.
+func collectStatus(ctx context.Context, cl clusterpb.ClusterClient, ranges bool) (d diagnosis, err error) {
+	d.members, err = cl.ListNodes(ctx, &clusterpb.ListNodesRequest{Local: true})
+	if _, unreachable := errors.AsType[*noResponse](err); unreachable {
+		return d, err
+	}
+	var wg sync.WaitGroup
+	var withRanges *clusterpb.StatusResponse
+	if !ranges && quorumInDoubt(d.members) { // a separate request, because it may time out in a large cluster
+		wg.Go(func() {
+			withRanges, _ = cl.Status(context.WithValue(ctx, noNotice{}, true), &clusterpb.StatusRequest{Ranges: true})
+		})
+	}
+	start := time.Now()
+	d.status, err = cl.Status(ctx, &clusterpb.StatusRequest{Ranges: ranges, ShardGroups: true})
+	d.took = time.Since(start)
+	wg.Wait()
+	d.ranges = cmp.Or(withRanges, d.status).GetRanges()
+	return d, err
+}
+
+// quorumInDoubt reports whether the health of the nodes is missing, or more than one node is down.
+func quorumInDoubt(members *clusterpb.ListNodesResponse) bool {
+	down := 0
+	for _, n := range members.GetNodes() {
+		if s := n.Record.State; s == metapb.NodeState_NODE_STATE_SUSPECT || s == metapb.NodeState_NODE_STATE_FAILED {
+			down++
+		}
+	}
+	return members != nil && members.ToldBy == 0 || down > 1
 }
 
 func statusNames(resp *clusterpb.StatusResponse) *nodeDirectory {
@@ -69,6 +109,7 @@ type statusView struct {
 	Ranges []rangeView `json:"ranges"` // empty without --ranges
 
 	ShardGroups []groupStatusView `json:"shard_groups,omitempty"`
+	Problems    []problemView     `json:"problems,omitempty"`
 }
 
 type nodeView struct {

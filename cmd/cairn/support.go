@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -30,7 +31,11 @@ Each row is a supporting node, and each column a supported one:
 		if err != nil {
 			return err
 		}
-		return out.rows(supportPairs(resp), supportMatrix(resp, statusNames(resp)))
+		if err := out.rows(supportPairs(resp), supportMatrix(resp, statusNames(resp))); err != nil || out.json {
+			return err
+		}
+		_, err = fmt.Fprintln(out.w, "\nA row hears and supports a column. A time is the support that is left, not a latency; no: not heard. More in --help.")
+		return err
 	})
 	return c
 }

@@ -19,4 +19,7 @@ const (
 	slowLate   = 100 * time.Millisecond
 	slowAfter  = 15 * time.Second
 	slowClear  = 30 * time.Second
+
+	// clockTolerance is the offset of a wall clock that is not worth reporting.
+	clockTolerance = 5 * time.Second
 )

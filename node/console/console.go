@@ -31,8 +31,8 @@ type Config struct {
 	Members func() *clusterpb.ListNodesResponse
 	// Targets returns what the leader of `sys` has last told this node, or nil.
 	Targets func() *metapb.Targets
-	// AskAll sends a request to all nodes, and returns the responses by node.
-	AskAll func(context.Context, *clusterpb.NodeStatusRequest) map[uint64]*clusterpb.NodeStatusResponse
+	// AskAll sends a request to all nodes, and returns by node the response, or why there is none.
+	AskAll func(context.Context, *clusterpb.NodeStatusRequest) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string)
 	// Explain asks the scheduler of a range.
 	Explain    func(ctx context.Context, id base.RangeID, from base.NodeID) (*metapb.Explanation, base.NodeID, error)
 	UnixMicros func() int64

@@ -64,13 +64,13 @@ func (w *world) start(dir string) *Console {
 		Members: func() *clusterpb.ListNodesResponse {
 			return &clusterpb.ListNodesResponse{ToldBy: 1, Nodes: []*clusterpb.NodeInfo{{Record: &metapb.NodeRecord{NodeId: 1, State: metapb.NodeState_NODE_STATE_ACTIVE, Draining: w.draining.Load()}}}}
 		},
-		AskAll: func(context.Context, *clusterpb.NodeStatusRequest) map[uint64]*clusterpb.NodeStatusResponse {
+		AskAll: func(context.Context, *clusterpb.NodeStatusRequest) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
 			w.surveys.Add(1)
 			events := &clusterpb.ListEventsResponse{}
 			for range w.events.Load() {
 				events.Events = append(events.Events, &eventpb.Event{})
 			}
-			return map[uint64]*clusterpb.NodeStatusResponse{1: {Events: events}}
+			return map[uint64]*clusterpb.NodeStatusResponse{1: {Events: events}}, nil
 		},
 	})
 	c.Start()
@@ -219,5 +219,25 @@ func TestHistoryIsBounded(t *testing.T) {
 		if _, _, ok := h.since(0); ok {
 			t.Errorf("%s: a page continues at a frame that is no longer kept", name)
 		}
+	}
+}
+
+func TestSurveyAddsCauses(t *testing.T) {
+	shard := &metapb.RangeDescriptor{RangeId: 100, KeyspaceId: uint64(base.KeyspaceID(9).AsManaged()), Start: make([]byte, 4), ShardLeader: &metapb.ShardLeader{NodeId: 4}}
+	c := &Console{cfg: Config{AskAll: func(context.Context, *clusterpb.NodeStatusRequest) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
+		served := []*clusterpb.ShardStatus{{Descriptor_: shard, Copies: []*clusterpb.CopyStatus{{NodeId: 2, Serves: true}}}}
+		return map[uint64]*clusterpb.NodeStatusResponse{
+			1: {UnixMicros: 1e15}, 2: {UnixMicros: 1e15, Shards: served}, 3: {UnixMicros: 1e15 + 2*time.Hour.Microseconds()},
+		}, map[uint64]string{4: "refused"}
+	}}}
+	s := &sample{self: 1, members: &clusterpb.ListNodesResponse{}, survey: c.takeSurvey(t.Context(), question{})}
+	if got := s.describeNode(&metapb.NodeRecord{NodeId: 3}, nil).ClockSeconds; got != 7200 {
+		t.Errorf("clock of n3: got %v s ahead, want 7200", got)
+	}
+	if got := s.describeNode(&metapb.NodeRecord{NodeId: 4}, nil).Unreachable; got != "refused" {
+		t.Errorf("n4: got the reason %q, want refused", got)
+	}
+	if got := s.describeRange(shard, keyspace{}).Leader; got != 2 {
+		t.Errorf("leader after a failover that the index lacks: got n%d, want n2", got)
 	}
 }

@@ -70,6 +70,10 @@ func (s *sample) describeNode(r *metapb.NodeRecord, h *metapb.NodeHealth) nodeEn
 		}
 		n.Down = r.NodeId != s.self && !s.heard(r.NodeId)
 	}
+	if n.Down {
+		n.Unreachable = s.survey.failures[r.NodeId]
+	}
+	n.ClockSeconds = round(s.survey.clocks[r.NodeId].Seconds())
 	for _, p := range peers {
 		if !p.Supports {
 			n.Deaf = append(n.Deaf, p.NodeId)

@@ -82,6 +82,9 @@ func (s *sample) describeRange(d *metapb.RangeDescriptor, k keyspace) rangeEntry
 	if base.KeyspaceID(d.KeyspaceId).Managed() {
 		e.Shard = new(desc.ShardNumber(d))
 		e.Leader = d.ShardLeader.GetNodeId()
+		if s.members.ToldBy == 0 { // shards still fail over, but the index cannot record it
+			e.Leader = cmp.Or(s.survey.serving[d.RangeId], e.Leader)
+		}
 	} else {
 		e.Leader = cmp.Or(uint64(s.leaderOf(base.RangeID(d.RangeId))), s.survey.leaders[d.RangeId])
 		if len(d.Start) > 0 {

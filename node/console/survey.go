@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/liveness"
 )
 
 // question is what a survey asks.
@@ -25,13 +26,16 @@ type question struct {
 
 // survey is what only the nodes and the schedulers know. It is taken only while a page is open, and is immutable.
 type survey struct {
-	nodes   map[uint64]*clusterpb.NodeStatusResponse // of those that have answered
-	leaders map[uint64]uint64                        // by range
-	usage   map[uint64]usageEntry                    // by range
-	stuck   map[uint64]string                        // by explained range; empty: it is not
-	events  []event
-	omitted uint64
-	next    map[uint64]uint64 // for question.after
+	nodes    map[uint64]*clusterpb.NodeStatusResponse // of those that have answered
+	failures map[uint64]string                        // why the others have not
+	clocks   map[uint64]time.Duration                 // offsets of the wrong ones
+	serving  map[uint64]uint64                        // by shard: the node whose copy serves
+	leaders  map[uint64]uint64                        // by range
+	usage    map[uint64]usageEntry                    // by range
+	stuck    map[uint64]string                        // by explained range; empty: it is not
+	events   []event
+	omitted  uint64
+	next     map[uint64]uint64 // for question.after
 }
 
 func (c *Console) takeSurvey(ctx context.Context, q question) *survey {
@@ -41,7 +45,14 @@ func (c *Console) takeSurvey(ctx context.Context, q question) *survey {
 	if q.replicas {
 		req.Shards.Limit = q.shards
 	}
-	s := &survey{nodes: c.cfg.AskAll(ctx, req), leaders: map[uint64]uint64{}, usage: map[uint64]usageEntry{}, stuck: map[uint64]string{}}
+	s := &survey{serving: map[uint64]uint64{}, leaders: map[uint64]uint64{}, usage: map[uint64]usageEntry{}, stuck: map[uint64]string{}}
+	start := time.Now()
+	s.nodes, s.failures = c.cfg.AskAll(ctx, req)
+	readings := map[uint64]int64{}
+	for node, status := range s.nodes {
+		readings[node] = status.UnixMicros
+	}
+	s.clocks = liveness.WrongClocks(readings, time.Since(start))
 	s.mergeReplicas()
 	s.mergeEvents(q.after)
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
@@ -83,6 +94,9 @@ func (s *survey) mergeReplicas() {
 		for _, shard := range status.Shards {
 			id := shard.Descriptor_.GetRangeId()
 			for _, c := range shard.Copies {
+				if c.Serves {
+					s.serving[id] = c.NodeId
+				}
 				s.usage[id] = usageEntry{Rate: s.usage[id].Rate, Bytes: max(s.usage[id].Bytes, round(float64(c.Bytes)))}
 			}
 		}

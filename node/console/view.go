@@ -14,6 +14,8 @@ type clusterEntry struct {
 	StaleSince int64 `json:"staleSince,omitempty"`
 	// Partial is set if the view has only nodes, because reading the rest costs too much while no page is open.
 	Partial bool `json:"partial,omitempty"`
+	// Alarms refuse writes: NOSPACE, CORRUPT.
+	Alarms []string `json:"alarms,omitempty"`
 }
 
 // nodeEntry has the key "node/ID".
@@ -32,6 +34,9 @@ type nodeEntry struct {
 	Since      int64    `json:"since,omitempty"` // of being down or slow
 	Hears      []uint64 `json:"hears,omitempty"` // peers that it supports
 	Deaf       []uint64 `json:"deaf,omitempty"`  // peers that it does not support
+
+	Unreachable  string  `json:"unreachable,omitempty"` // why it has not answered the survey, if it is down
+	ClockSeconds float64 `json:"clock,omitempty"`       // how far its clock is ahead, if that is wrong; two significant digits
 
 	Problem   string          `json:"problem,omitempty"` // of its database
 	Documents []documentState `json:"documents,omitempty"`

@@ -117,7 +117,7 @@ func TestCorruptStore(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	refused(t, p, p.store)
+	refused(t, p, p.store, "--replace-lost")
 }
 
 // An operator starts nodes that wait, and makes the cluster by hand.

@@ -128,7 +128,7 @@ func TestWhoIsWell(t *testing.T) {
 		}
 	}
 	out, err := run(10*time.Second, "node", "matrix", "--host", witness.addr)
-	if err != nil || !strings.Contains(out, "SUPPORTER") || len(strings.Split(strings.TrimSpace(out), "\n")) != 4 {
+	if err != nil || !strings.Contains(out, "SUPPORTER") || len(strings.Split(strings.TrimSpace(out), "\n")) != 6 { // with the legend
 		t.Errorf("matrix: %q, %v", out, err)
 	}
 }

@@ -46,8 +46,10 @@ func (r *runner) record(e *scheduler.Event) {
 		out.Message += " (" + e.Reason + ")"
 	case scheduler.Done, scheduler.Abandoned:
 		out.Message += fmt.Sprintf(" (after %s)", e.Took.Round(time.Millisecond))
-	case scheduler.Held, scheduler.Freed:
+	case scheduler.Held:
 		out.Message += " (" + scheduler.GoalName(e.Goal) + ")"
+	case scheduler.Freed: // its reason is the former one, and would read as if it still applied
+		out.Message = "no longer blocked (" + scheduler.GoalName(e.Goal) + ")"
 	}
 	if shard := e.Descriptor.GetShard(); shard != nil {
 		out.Group, out.Shard = shard.Group, new(desc.ShardNumber(e.Descriptor))

@@ -66,6 +66,12 @@ func (s *clusterService) NodeStatus(ctx context.Context, req *clusterpb.NodeStat
 func (c *services) nodeStatus(ctx context.Context, req *clusterpb.NodeStatusRequest) (*clusterpb.NodeStatusResponse, error) {
 	resp := &clusterpb.NodeStatusResponse{Node: c.ownRecord(), Store: c.node().Store.Metrics(), Supports: c.node().Store.SupportEntries()}
 	resp.Copying, resp.Report, resp.Security = c.node().Shards.Copying(), c.node().Delivery.Report(), c.security()
+	resp.UnixMicros = c.UnixMicros()
+	for _, a := range c.node().Maintenance.Raised() {
+		if name := a.Alarm.String(); !slices.Contains(resp.Alarms, name) {
+			resp.Alarms = append(resp.Alarms, name)
+		}
+	}
 	if s := req.Shards; s != nil {
 		resp.Agents, resp.Shards = c.node().Shards.Inspect(ctx, &clusterpb.ListShardsRequest{Group: s.Group, First: s.First, Limit: min(s.Limit, maxListedShards)})
 	}

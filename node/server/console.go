@@ -4,6 +4,8 @@ import (
 	"context"
 	"net/http"
 
+	"google.golang.org/grpc/status"
+
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/console"
@@ -35,13 +37,15 @@ func (s *Server) Members() *clusterpb.ListNodesResponse {
 	return resp
 }
 
-// AskAll sends a request to all nodes, and returns the responses by node. Call it only after Provide.
-func (s *Server) AskAll(ctx context.Context, req *clusterpb.NodeStatusRequest) map[uint64]*clusterpb.NodeStatusResponse {
-	responses := make(map[uint64]*clusterpb.NodeStatusResponse)
+// AskAll sends a request to all nodes, and returns by node the response, or why there is none. Call it only after Provide.
+func (s *Server) AskAll(ctx context.Context, req *clusterpb.NodeStatusRequest) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
+	responses, failures := make(map[uint64]*clusterpb.NodeStatusResponse), make(map[uint64]string)
 	for _, a := range s.cfg.askAll(ctx, req) {
 		if a.err == nil {
 			responses[a.record.NodeId] = a.status
+		} else {
+			failures[a.record.NodeId] = status.Convert(a.err).Message()
 		}
 	}
-	return responses
+	return responses, failures
 }

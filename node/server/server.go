@@ -46,6 +46,8 @@ type Config struct {
 	Tracer    *tracing.Tracer // nil: calls are not traced
 	// Guard admits calls. Default: one that knows no users.
 	Guard *auth.Guard
+	// UnixMicros reads the wall clock. Default: that of the machine.
+	UnixMicros func() int64
 	// Bound maps listener ports to the keyspace of clients that name none.
 	Bound map[int]string
 	// GRPCGo serves clients with grpc-go instead of package front, at more CPU per call.
@@ -66,8 +68,11 @@ func (c *Config) EnsureDefaults() {
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
+	if c.UnixMicros == nil {
+		c.UnixMicros = func() int64 { return time.Now().UnixMicro() }
+	}
 	if c.Guard == nil {
-		c.Guard = auth.NewGuard(c.Logger, func() int64 { return time.Now().UnixMicro() })
+		c.Guard = auth.NewGuard(c.Logger, c.UnixMicros)
 	}
 	c.MaxRequestBytes = cmp.Or(c.MaxRequestBytes, eval.MaxRequestBytes)
 	c.MaxTxnOps = cmp.Or(c.MaxTxnOps, eval.MaxTxnOps)

@@ -119,7 +119,7 @@ func merge(cluster uint64, answers []answer) *clusterpb.StatusResponse {
 	reports := make(map[base.RangeID][]replicaReport)
 	for _, a := range answers {
 		e := &clusterpb.NodeEntry{Node: a.record, Reachable: a.err == nil, Supports: a.status.GetSupports(), Report: a.status.GetReport(),
-			Security: a.status.GetSecurity()}
+			Security: a.status.GetSecurity(), UnixMicros: a.status.GetUnixMicros(), Alarms: a.status.GetAlarms()}
 		if a.err != nil {
 			e.Error = status.Convert(a.err).Message()
 		}

@@ -1,7 +1,7 @@
 // What needs a person. Each problem says since when, why, what Cairn does next, and where to look.
 import type { ComponentChildren } from 'preact'
 import { cluster, held, loadOf, noun, type Node, type Range } from './cluster'
-import { clock, count, number, sentence, sum } from './format'
+import { clock, count, duration, number, sentence, sum } from './format'
 import { Action } from './parts/Action'
 import { Command } from './parts/common'
 import type { MarkKind } from './parts/Mark'
@@ -30,7 +30,7 @@ const subject = (ranges: Range[]) => (ranges.length === 1 ? `r${ranges[0].id}` :
 export function problems(): Problem[] {
   const { nodes, info } = cluster()
   if (!info?.reporter && nodes.some(n => n.down)) return [noMajority()]
-  return [...unserved(), ...downNodes(), ...nodes.flatMap(sickNode), ...cutLinks(), ...misplaced(), ...operations(), ...drift()]
+  return [...unserved(), ...alarms(), ...downNodes(), ...nodes.flatMap(sickNode), ...cutLinks(), ...misplaced(), ...operations(), ...drift(), ...wrongClocks()]
 }
 
 function noMajority(): Problem {
@@ -43,6 +43,7 @@ function noMajority(): Problem {
       <ol class="do">
         <li>Ask the other side: <Command text={`cairn node ls --host ${silent[0].address}`} /></li>
         <li>If it answers, mend the network. If not, start the nodes.</li>
+        <li>Only if their disks are gone for good: <Command text="cairn recover --help" /></li>
         <li>For a report, which needs no majority: <Command text="cairn debug bundle" /></li>
       </ol>
     ),
@@ -61,6 +62,28 @@ function unserved(): Problem[] {
       actions: link(rangePath(first), ranges.length > 1 ? 'Show one' : 'Show why'),
     }
   })
+}
+
+function alarms(): Problem[] {
+  return (cluster().info?.alarms ?? []).map(alarm => ({
+    mark: 'dead',
+    title: alarm === 'NOSPACE' ? `Puts ${verb('are')} refused: a store ${verb('has')} exceeded its quota` : `Writes ${verb('are')} refused: alarm ${alarm}`,
+    text: alarm === 'NOSPACE' ? 'Run etcdctl compact and etcdctl defrag --cluster, then disarm the alarm.' : 'Run cairn debug check, then disarm the alarm.',
+    actions: <Command text="etcdctl alarm disarm" />,
+  }))
+}
+
+/** FULL_DISK is in percent, as in cairn status. */
+const FULL_DISK = 80
+
+/** clues says what is known about why a node is down. */
+function clues(node: Node) {
+  const disk = loadOf(node)?.disk ?? 0
+  return [
+    node.unreachable && sentence(node.unreachable),
+    disk >= FULL_DISK && `Its disk was ${number(disk)} % full.`,
+    'If its process has ended, the last line of its log says why.',
+  ].filter(Boolean).join(' ')
 }
 
 /** outlook says what happens to the copies of nodes that are down. */
@@ -88,7 +111,7 @@ function downNodes(): Problem[] {
     return down.map(n => ({
       mark: n.state === 'failed' ? 'dead' : 'cut',
       title: n.state === 'failed' ? `n${n.id} failed ${elapsed(n.since)} ago` : `n${n.id} ${verb('has')} not been heard for ${elapsed(n.since)}`,
-      text: outlook([n]),
+      text: `${clues(n)} ${outlook([n])}`,
       actions: <>{n.state === 'suspect' && !holdOf(n) && <Action plan={hold(n)} />}{evidence(n)}</>,
     }))
   })
@@ -121,6 +144,14 @@ function cutLinks(): Problem[] {
     text: 'Both count as up, so look at the network between them. Cairn moves no copies for this.',
     actions: link('nodes', 'Show who hears whom'),
   }]
+}
+
+function wrongClocks(): Problem[] {
+  return cluster().nodes.filter(n => n.clock).map(n => ({
+    mark: 'stuck',
+    title: `The clock of n${n.id} ${verb('is')} ${duration(Math.abs(n.clock!) * 1000)} ${n.clock! > 0 ? 'ahead of' : 'behind'} the others`,
+    text: 'Set it (NTP). Leases and consistency do not depend on it; event times, certificates and compaction do.',
+  }))
 }
 
 function misplaced(): Problem[] {

@@ -1,7 +1,7 @@
 // The types of the stream. ../../view.go documents them.
 
 export interface Entries {
-  cluster: { self: number; reporter?: number; failedAfter?: number; staleSince?: number; partial?: boolean }
+  cluster: { self: number; reporter?: number; failedAfter?: number; staleSince?: number; partial?: boolean; alarms?: string[] }
   node: {
     name: string
     address: string
@@ -17,6 +17,8 @@ export interface Entries {
     since?: number
     hears?: number[]
     deaf?: number[]
+    unreachable?: string
+    clock?: number
     problem?: string
     documents?: { name: string; version: number; differences?: string[]; problem?: string }[]
   }

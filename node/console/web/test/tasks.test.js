@@ -108,6 +108,7 @@ describe('a database on four nodes', () => {
     await page.reload()
     await page.keyboard.press('1')
     await headline(page, 'No shard is served, as far as db1 can tell')
+    await shows(page, 'cairn recover --help')
     await cluster.kill('db1')
     await shows(page, /Last heard .* ago/)
     await page.getByRole('img', { name: /^db1: \d+ copies/ }).waitFor()

@@ -107,6 +107,9 @@ function Matrix({ rows }: { rows: Row[] }) {
           </tbody>
         </table>
       </div>
+      <div class="legend">
+        A row {Object.entries(CELLS).map(([cell, text]) => <span key={cell} class={cell}><i /> {text}</span>)} a column.
+      </div>
       <p class="foot"><Linked text={finding} /> <Command text="cairn node matrix" /></p>
     </section>
   )

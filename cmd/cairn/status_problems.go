@@ -1,0 +1,195 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/liveness"
+)
+
+const (
+	// fullDiskPercent is the use of a disk from which it is a problem. The last heartbeat of a node that ran out of space may show much less than 100.
+	fullDiskPercent = 80
+	// shownProblems limits the problems in the table. JSON has all.
+	shownProblems = 10
+)
+
+// problemView is something that needs an operator. The texts are for people, and may change.
+type problemView struct {
+	Cause string `json:"cause"`
+	Next  string `json:"next"`
+}
+
+// diagnosis derives problems from the responses that cairn status collects.
+type diagnosis struct {
+	status  *clusterpb.StatusResponse
+	members *clusterpb.ListNodesResponse // nil: unknown
+	ranges  []*clusterpb.RangeEntry      // empty: unknown
+	took    time.Duration                // by the status request
+
+	names     *nodeDirectory
+	reachable map[uint64]bool
+	problems  []problemView
+}
+
+// diagnose returns the problems, the worst first.
+func (d diagnosis) diagnose() []problemView {
+	d.names, d.reachable = statusNames(d.status), map[uint64]bool{}
+	for _, n := range d.status.Nodes {
+		d.reachable[n.Node.NodeId] = n.Reachable
+	}
+	for _, check := range []func(){d.checkQuorum, d.checkAlarms, d.checkNodes, d.checkDatabases, d.checkHealth, d.checkLinks, d.checkClocks} {
+		check()
+	}
+	return d.problems
+}
+
+func (d *diagnosis) add(next, format string, args ...any) {
+	d.problems = append(d.problems, problemView{Cause: fmt.Sprintf(format, args...), Next: next})
+}
+
+func (d *diagnosis) checkQuorum() {
+	lost, missing := 0, map[uint64]bool{}
+	for _, r := range d.ranges {
+		var up, down []uint64
+		for _, replica := range r.Replicas {
+			if _, votes := desc.Votes(replica.Role); votes && d.reachable[replica.Node] {
+				up = append(up, replica.Node)
+			} else if votes {
+				down = append(down, replica.Node)
+			}
+		}
+		if len(down) > 0 && len(up) <= len(down) && !d.reachable[r.LeaderNode] {
+			lost++
+			for _, id := range down {
+				missing[id] = true
+			}
+		}
+	}
+	if lost > 0 {
+		d.add("start these nodes or repair the network. Only if their disks are gone for good: cairn recover --help",
+			"no quorum for %d of %d ranges and shards without %s", lost, len(d.ranges), d.names.list(slices.Sorted(maps.Keys(missing))))
+	} else if d.members != nil && d.members.ToldBy == 0 {
+		d.add("if it has just started, ask again; otherwise ask another node with --host", "the node at --host has no recent health data, so STATE may be out of date")
+	}
+}
+
+func (d *diagnosis) checkAlarms() {
+	raised := func(alarm string) bool {
+		return slices.ContainsFunc(d.status.Nodes, func(n *clusterpb.NodeEntry) bool { return slices.Contains(n.Alarms, alarm) })
+	}
+	if raised("CORRUPT") {
+		d.add("cairn debug check, then etcdctl alarm disarm", "writes are refused: a client has raised the alarm CORRUPT")
+	}
+	if raised("NOSPACE") {
+		d.add("etcdctl compact REVISION, etcdctl defrag --cluster, then etcdctl alarm disarm", "puts are refused: a store has exceeded its quota (alarm NOSPACE)")
+	}
+}
+
+// checkNodes reports the unreachable members, with one problem per reason.
+func (d *diagnosis) checkNodes() {
+	byReason := map[string][]uint64{}
+	for _, n := range d.status.Nodes {
+		if !n.Reachable && !liveness.IsFinal(n.Node.State) {
+			byReason[n.Error] = append(byReason[n.Error], n.Node.NodeId)
+		}
+	}
+	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
+		d.add("check the machine and the process. If the process has ended, the last line of its log says why; start it with the same store",
+			"cannot reach %s: %s", d.names.list(byReason[reason]), d.names.withNames(reason))
+	}
+}
+
+func (d *diagnosis) checkDatabases() {
+	for _, g := range d.status.ShardGroups {
+		v := toGroupStatusView(g)
+		if v.Leaderless > 0 {
+			d.add("cairn shard ls "+v.Name+", then cairn shard show for one of them", "no leader for %d of %d shards of %s", v.Leaderless, v.Shards, v.Name)
+		}
+		var detached []uint64
+		for _, a := range v.Agents {
+			if a.Problem != "" && d.reachable[a.Node] {
+				detached = append(detached, a.Node)
+			}
+		}
+		if len(detached) > 0 {
+			d.add("start the database there, or read its log", "the database of %s does not answer on %s, although Cairn runs there", v.Name, d.names.list(detached))
+		}
+	}
+	for _, n := range d.status.Nodes {
+		if problem := n.Report.GetProblem(); problem != "" && !d.isDetached(n.Node.NodeId) {
+			d.add("read the log of the database", "the database on %s is not healthy: %s", d.names.name(n.Node.NodeId), problem)
+		}
+	}
+}
+
+func (d *diagnosis) isDetached(node uint64) bool {
+	return slices.ContainsFunc(d.status.ShardGroups, func(g *clusterpb.ShardGroupStatus) bool {
+		return slices.ContainsFunc(g.Agents, func(a *clusterpb.AgentStatus) bool { return a.NodeId == node && a.Problem != "" })
+	})
+}
+
+func (d *diagnosis) checkHealth() {
+	for _, n := range d.members.GetNodes() {
+		if liveness.IsFinal(n.Record.State) {
+			continue
+		}
+		name := d.names.name(n.Record.NodeId)
+		if l := n.Health.GetLoad(); l.GetDiskBytes() > 0 && l.DiskUsed*100/l.DiskBytes >= fullDiskPercent {
+			d.add("free space on it: a node with a full disk exits", "the disk of %s was %d%% full at its last heartbeat", name, l.DiskUsed*100/l.DiskBytes)
+		}
+		if slow := n.Health.GetSlow(); slow != "" && d.reachable[n.Record.NodeId] {
+			d.add("check its disk and CPU. To take load off it: cairn node drain "+name, "%s is slow: %s", name, slow)
+		}
+	}
+}
+
+// checkLinks reports the nodes that respond, but lack the support of others that respond.
+func (d *diagnosis) checkLinks() {
+	deaf := map[uint64][]uint64{} // by the node that they do not hear
+	for _, n := range d.status.Nodes {
+		for _, e := range n.Supports {
+			if !e.Promised && d.reachable[e.Node] {
+				deaf[e.Node] = append(deaf[e.Node], n.Node.NodeId)
+			}
+		}
+	}
+	for _, id := range slices.Sorted(maps.Keys(deaf)) {
+		name := d.names.name(id)
+		d.add("if that lasts, check the network between them and the disk of "+name+": cairn node matrix", "%s is not heard by %s", name, d.names.list(deaf[id]))
+	}
+}
+
+func (d *diagnosis) checkClocks() {
+	readings := map[uint64]int64{}
+	for _, n := range d.status.Nodes {
+		readings[n.Node.NodeId] = n.UnixMicros
+	}
+	wrong := liveness.WrongClocks(readings, d.took)
+	for _, id := range slices.Sorted(maps.Keys(wrong)) {
+		direction := "ahead of"
+		if wrong[id] < 0 {
+			direction = "behind"
+		}
+		d.add("set it (NTP). Leases and consistency do not depend on it; event times, certificates and compaction do",
+			"the clock of %s is %s %s the others", d.names.name(id), wrong[id].Abs(), direction)
+	}
+}
+
+func (p printer) problems(problems []problemView) error {
+	var b strings.Builder
+	for _, problem := range problems[:min(len(problems), shownProblems)] {
+		fmt.Fprintf(&b, "PROBLEM: %s\n  next: %s\n", problem.Cause, problem.Next)
+	}
+	if more := len(problems) - shownProblems; more > 0 {
+		fmt.Fprintf(&b, "%d more with -o json\n", more)
+	}
+	_, err := fmt.Fprint(p.w, "\n", cmp.Or(b.String(), "No problems found with nodes, links, disks, clocks, databases or alarms.\n"))
+	return err
+}
