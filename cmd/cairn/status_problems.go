@@ -94,10 +94,15 @@ func (d *diagnosis) checkAlarms() {
 
 // checkNodes reports the unreachable members, with one problem per reason.
 func (d *diagnosis) checkNodes() {
+	heardBy := d.reporters(true)
 	byReason := map[string][]uint64{}
 	for _, n := range d.status.Nodes {
-		if !n.Reachable && !liveness.IsFinal(n.Node.State) {
-			byReason[n.Error] = append(byReason[n.Error], n.Node.NodeId)
+		switch id := n.Node.NodeId; {
+		case n.Reachable || liveness.IsFinal(n.Node.State):
+		case len(heardBy[id]) > 0:
+			d.add("check the network between the two: cairn node matrix", "the node at --host cannot reach %s, which is heard by %s", d.names.name(id), d.names.list(heardBy[id]))
+		default:
+			byReason[n.Error] = append(byReason[n.Error], id)
 		}
 	}
 	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
@@ -110,7 +115,7 @@ func (d *diagnosis) checkDatabases() {
 	for _, g := range d.status.ShardGroups {
 		v := toGroupStatusView(g)
 		if v.Leaderless > 0 {
-			d.add("cairn shard ls "+v.Name+", then cairn shard show for one of them", "no leader for %d of %d shards of %s", v.Leaderless, v.Shards, v.Name)
+			d.add("cairn shard ls "+v.Name+", then cairn shard show for one of them", "no reachable leader for %d of %d shards of %s", v.Leaderless, v.Shards, v.Name)
 		}
 		var detached []uint64
 		for _, a := range v.Agents {
@@ -119,7 +124,8 @@ func (d *diagnosis) checkDatabases() {
 			}
 		}
 		if len(detached) > 0 {
-			d.add("start the database there, or read its log", "the database of %s does not answer on %s, although Cairn runs there", v.Name, d.names.list(detached))
+			d.add("start the database there. If it runs, it may refuse the node: cairn events --kind refused,agent-detached",
+				"the database of %s is not attached on %s, although Cairn runs there", v.Name, d.names.list(detached))
 		}
 	}
 	for _, n := range d.status.Nodes {
@@ -152,18 +158,25 @@ func (d *diagnosis) checkHealth() {
 
 // checkLinks reports the nodes that respond, but lack the support of others that respond.
 func (d *diagnosis) checkLinks() {
-	deaf := map[uint64][]uint64{} // by the node that they do not hear
+	deaf := d.reporters(false)
+	for _, id := range slices.Sorted(maps.Keys(deaf)) {
+		if name := d.names.name(id); d.reachable[id] {
+			d.add("if that lasts, check the network between them and the disk of "+name+": cairn node matrix", "%s is not heard by %s", name, d.names.list(deaf[id]))
+		}
+	}
+}
+
+// reporters returns, by node, the nodes that report that they support it, or that they do not.
+func (d *diagnosis) reporters(support bool) map[uint64][]uint64 {
+	byNode := map[uint64][]uint64{}
 	for _, n := range d.status.Nodes {
 		for _, e := range n.Supports {
-			if !e.Promised && d.reachable[e.Node] {
-				deaf[e.Node] = append(deaf[e.Node], n.Node.NodeId)
+			if e.Promised == support {
+				byNode[e.Node] = append(byNode[e.Node], n.Node.NodeId)
 			}
 		}
 	}
-	for _, id := range slices.Sorted(maps.Keys(deaf)) {
-		name := d.names.name(id)
-		d.add("if that lasts, check the network between them and the disk of "+name+": cairn node matrix", "%s is not heard by %s", name, d.names.list(deaf[id]))
-	}
+	return byNode
 }
 
 func (d *diagnosis) checkClocks() {

@@ -44,12 +44,13 @@ func TestStatusNamesCause(t *testing.T) {
 		{func(d *diagnosis) { stop(d, 2) }, "cannot reach db3: refused"},
 		{func(d *diagnosis) { stop(d, 2); d.status.Nodes[2].Node.State = metapb.NodeState_NODE_STATE_LEFT }, ""},
 		{func(d *diagnosis) { stop(d, 2); stop(d, 1) }, "no quorum for 1 of 1 ranges and shards without db2,db3; cannot reach db2,db3: refused"},
+		{func(d *diagnosis) { d.status.Nodes[2].Reachable = false }, "the node at --host cannot reach db3, which is heard by db2"},
 		{func(d *diagnosis) { d.members.ToldBy = 0 }, "the node at --host has no recent health data, so STATE may be out of date"},
 		{func(d *diagnosis) { d.status.Nodes[1].Alarms = []string{"NOSPACE"} }, "puts are refused: a store has exceeded its quota (alarm NOSPACE)"},
 		{func(d *diagnosis) {
 			d.status.ShardGroups[0].Agents[1] = &clusterpb.AgentStatus{NodeId: 2, Problem: "detached"}
 		},
-			"no leader for 1 of 3 shards of orders; the database of orders does not answer on db2, although Cairn runs there"},
+			"no reachable leader for 1 of 3 shards of orders; the database of orders is not attached on db2, although Cairn runs there"},
 		{func(d *diagnosis) { d.status.Nodes[1].Report = &metapb.NodeReport{Problem: "read-only"} }, "the database on db2 is not healthy: read-only"},
 		{func(d *diagnosis) { d.members.Nodes[1].Health.Load.DiskUsed = 82 }, "the disk of db2 was 82% full at its last heartbeat"},
 		{func(d *diagnosis) { d.members.Nodes[1].Health.Slow = "disk syncs take 1s" }, "db2 is slow: disk syncs take 1s"},
