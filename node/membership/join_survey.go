@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/pki"
 )
 
 // peer is a node that was asked, and its reply.
@@ -109,17 +110,11 @@ func (j *Joiner) classify(s *survey, p *peer) error {
 	return nil
 }
 
-// The beginnings of the errors of package trust for a peer that is rejected, or rejects this node. gRPC keeps only the text of a failed handshake.
-const (
-	wrongToken  = "the join token is wrong"
-	unknownPeer = "the peer is not a known node of this cluster"
-)
-
-// addFailure adds a failed probe to the survey.
+// addFailure adds a failed probe to the survey. It has to search the text of err, because gRPC keeps nothing else of a failed handshake.
 func (s *survey) addFailure(address string, err error) {
-	for _, start := range []string{wrongToken, unknownPeer} {
-		if _, rest, ok := strings.Cut(err.Error(), start); ok {
-			s.rejected = append(s.rejected, address+": "+start+strings.TrimSuffix(rest, `"`))
+	for _, reason := range []error{pki.ErrToken, pki.ErrUnknownPeer} {
+		if i := strings.Index(err.Error(), reason.Error()); i >= 0 {
+			s.rejected = append(s.rejected, address+": "+strings.TrimSuffix(err.Error()[i:], `"`))
 			return
 		}
 	}

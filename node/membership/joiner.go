@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/pki"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/systable"
 )
@@ -100,7 +101,7 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 			j.waiting.Store(&reason)
 			if reason != "" && reason != logged {
 				level := slog.LevelInfo
-				if strings.Contains(reason, wrongToken) {
+				if strings.Contains(reason, pki.ErrToken.Error()) {
 					level = slog.LevelWarn
 				}
 				j.cfg.Logger.Log(ctx, level, "waiting to join a cluster", "reason", reason)

@@ -29,8 +29,6 @@ import (
 // peerProtocol selects this protocol by ALPN, and labels the keying material of the proofs.
 const peerProtocol = "cairn-peer/1"
 
-var errToken = errors.New("the join token is wrong, has expired, or was revoked: get a new one with cairn token create")
-
 // peerConfig returns the configuration for both ends. Package tls verifies that the peer owns the key of its certificate; identify does the rest.
 func (v *view) peerConfig() *tls.Config {
 	return &tls.Config{
@@ -49,7 +47,7 @@ func (c *Credentials) identify(chain []*x509.Certificate) (identity, error) {
 	}
 	var err error
 	if id.Node, err = pki.VerifyNode(chain, c.view.Load().authorities, c.cfg.Identity().ClusterId, c.cfg.Now()); err != nil {
-		return identity{}, fmt.Errorf("the peer is not a known node of this cluster: %w", err)
+		return identity{}, fmt.Errorf("%w: %w", pki.ErrUnknownPeer, err)
 	}
 	if known := c.cfg.Registry.Record(id.Node).GetPublicKey(); len(known) > 0 && !bytes.Equal(known, key) {
 		return identity{}, fmt.Errorf("the peer has a certificate for %s, but not its key: the CA may be stolen", id.Node)
@@ -111,7 +109,7 @@ func (c *Credentials) answer(conn *tls.Conn) (identity, error) {
 	case verdict.Proof != nil:
 		id, err = joiner(verdict.TokenId, state), nil
 	case len(greeting.Proofs) > 0:
-		err = errToken
+		err = pki.ErrToken
 	}
 	verdict.Accepted = err == nil
 	return id, errors.Join(err, writeMessage(conn, verdict))
@@ -150,7 +148,7 @@ func (c *Credentials) greet(conn *tls.Conn, tokens []pki.Token) (identity, error
 				return joiner(t.ID, state), nil
 			}
 		}
-		return id, errToken
+		return id, pki.ErrToken
 	}
 	if verdict.Removed != nil {
 		c.cfg.OnRemoved(verdict.Removed)

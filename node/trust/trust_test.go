@@ -259,15 +259,15 @@ func TestProofIsBoundToSession(t *testing.T) {
 		err := readMessage(conn, stolen)
 		done <- errors.Join(err, writeMessage(conn, &trustpb.Verdict{Accepted: true, TokenId: token.ID, Proof: stolen.Proofs[token.ID]}))
 	}()
-	if err := joiner.dial(near); !errors.Is(err, errToken) {
-		t.Errorf("joiner at a fake cluster: got %v, want %v", err, errToken)
+	if err := joiner.dial(near); !errors.Is(err, pki.ErrToken) {
+		t.Errorf("joiner at a fake cluster: got %v, want %v", err, pki.ErrToken)
 	}
 	if err := <-done; err != nil || len(stolen.Proofs[token.ID]) == 0 {
 		t.Fatalf("the fake cluster has received %v, %v; want a proof", stolen, err)
 	}
 	_, _, err, _ := member.connect(t, func(c net.Conn) error { return writeMessage(tls.Client(c, attacker.view.Load().peerConfig()), stolen) })
-	if !errors.Is(err, errToken) {
-		t.Errorf("relayed proof: got %v, want %v", err, errToken)
+	if !errors.Is(err, pki.ErrToken) {
+		t.Errorf("relayed proof: got %v, want %v", err, pki.ErrToken)
 	}
 }
 
