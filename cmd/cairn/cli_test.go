@@ -27,7 +27,7 @@ import (
 	"github.com/cairndb/cairn/node/membership"
 )
 
-var update = flag.Bool("update", false, "update the golden files")
+var rewrite = flag.Bool("rewrite", false, "rewrite the golden files")
 
 // cairn runs a command line, and returns its output and exit code.
 func cairn(t *testing.T, environment map[string]string, args ...string) (stdout, stderr string, code int) {
@@ -40,7 +40,7 @@ func cairn(t *testing.T, environment map[string]string, args ...string) (stdout,
 func golden(t *testing.T, name, got string) {
 	t.Helper()
 	path := filepath.Join("testdata", name)
-	if *update {
+	if *rewrite {
 		if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
 			t.Fatal(err)
 		}
