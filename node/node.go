@@ -75,10 +75,10 @@ type Node struct {
 	running sync.WaitGroup
 }
 
-// member holds the parts that a node runs once it has joined a cluster, in the order of their layers: each uses only those above it in this list.
+// member holds the parts that a node runs once it has joined a cluster, in the order of their layers: each calls only earlier ones.
 type member struct {
 	events      *events.Log
-	passes      *recorder.Recorder // of the planner
+	passes      *recorder.Recorder // the planner's inputs and decisions, for cairn replay
 	transport   *transport.GRPC
 	store       *store.Store
 	router      *router.Router
@@ -296,7 +296,7 @@ func (n *Node) startMember(m *member) error {
 	n.registry.OnChange(m.placement.OnNodesChanged)
 	m.shards.Observe(m.ranges)
 	m.shards.LeadAfter(m.delivery.Ready())
-	m.members.Carry(m.delivery, m.ops)
+	m.members.CarryRollouts(m.delivery, m.ops)
 	nodepb.RegisterMembershipServer(m.transport, m.members)
 	nodepb.RegisterRangesServer(m.transport, m.ranges)
 	nodepb.RegisterSchedulerServer(m.transport, m.placement)

@@ -198,6 +198,9 @@ func rulePackages(t *tree) (found []finding) {
 			continue
 		}
 		files[s.dir] = s
+		if strings.HasSuffix(s.path, "/doc.go") && len(s.ast.Decls) > 0 {
+			found = append(found, finding{s.path, "doc.go holds only the package comment: name the file after its declarations"})
+		}
 		if s.ast.Doc != nil && goodPackageDoc(s) {
 			documented[s.dir] = true
 		}

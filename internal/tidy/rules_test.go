@@ -41,6 +41,7 @@ func TestRules(t *testing.T) {
 		{"packages", src("node/util/a.go", "util", "// Package util is this."), "rename the package"},
 		{"packages", src("node/a/b/a.go", "b", ""), "two levels deep"},
 		{"packages", map[string]string{"node/a/a.go": "package a\n"}, "comment is missing"},
+		{"packages", map[string]string{"node/a/doc.go": "// Package a is this.\npackage a\n\ntype T int\n"}, "only the package comment"},
 
 		{"core", src("meta/a.go", "meta", `import _ "sync"`), "no locks"},
 		{"core", src("raftgroup/a.go", "raftgroup", "func f() { go f() }"), "goroutine in the core"},

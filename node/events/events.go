@@ -1,4 +1,5 @@
-// Package events keeps a node's latest events in memory and in bounded files.
+// Package events keeps a node's latest events, which `cairn events` shows, in memory and in bounded files. Data that is too large for memory belongs in
+// node/recorder.
 //
 // Recording never waits for the disk: a goroutine appends to the files, without syncing. A crash may therefore lose the latest events.
 package events

@@ -39,7 +39,15 @@ type keyspaceAt struct {
 	conversion metapb.Conversion
 }
 
-// Save writes a snapshot. It uses memory for a few pages, whatever the size of the data.
+// Save writes a snapshot of the clients' data in a whole cluster to a stream, in the format of kv/archive. It uses memory for a few pages, whatever
+// the size of the data. restore.go creates the store of a new cluster from a snapshot.
+//
+// A snapshot contains `default` and every keyspace created by users, each at one revision: all versions readable there back to the last compaction, and the
+// leases. It contains nothing of Cairn's own: no nodes, policies, operations or range bounds. A cluster restored from it has one node, and a single range
+// per keyspace. Other nodes join it, and large ranges split, as in any new cluster.
+//
+// Revisions, versions and lease ids are preserved, so that clients can continue with those they remember. Revisions of sharded keyspaces are based on the time
+// since the first cluster was created, and stay so. A lease gets its full TTL again once the new cluster has a leader.
 func Save(ctx context.Context, src *Source, w io.Writer) error {
 	spaces, err := fixRevisions(ctx, src)
 	if err != nil {

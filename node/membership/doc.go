@@ -1,4 +1,10 @@
-// Package membership makes a node with an empty store a member of a cluster.
+// Package membership makes a node a member of a cluster, and tracks which members are healthy.
+//
+// Members combines the parts that a member runs. Registry holds the records and addresses of all nodes, and Gossip spreads them. Monitor sends
+// heartbeats, and on the leader of `sys` judges them (meta/liveness). Fence stops a node from serving after it was declared failed. Witness refuses old
+// copies of a store (meta/lineage).
+//
+// # Joining
 //
 // Joiner is the side of the joining node: it bootstraps a cluster on an operator's request (Init), bootstraps one together with an expected
 // number of nodes, or asks the addresses of --join until a member admits it. Registrar is the side of the members: it allocates node ids and

@@ -124,8 +124,8 @@ func New(cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt
 	return m, nil
 }
 
-// Carry makes heartbeats carry the reports and targets of rollouts. Call it before Start.
-func (m *Members) Carry(r Reporter, d Driver) { m.reporter, m.driver = r, d }
+// CarryRollouts makes heartbeats carry the reports and targets of rollouts. Call it before Start.
+func (m *Members) CarryRollouts(r Reporter, d Driver) { m.reporter, m.driver = r, d }
 
 // Start starts the background work.
 func (m *Members) Start() {

@@ -1,4 +1,5 @@
-// Package recorder keeps the latest records of a node in files of bounded size.
+// Package recorder keeps a node's latest diagnostic data, such as the passes of the planner, as opaque records in files of bounded size. Unlike
+// node/events, it keeps nothing in memory.
 //
 // A Recorder is for diagnosis, so it never harms its node: Append does no I/O, and records are dropped and counted if the disk is full or too slow. Nothing
 // is synced, so a power failure may lose the latest records. An idle Recorder has no timer and no open file.

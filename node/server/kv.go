@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/node/lease"
 )
 
-// kvService implements etcd's KV service on the keyspace of each request.
+// kvService implements etcd's KV service on the keyspace of each request. Range, Put and Txn try the shortcut in direct.go first.
 type kvService struct {
 	pb.UnimplementedKVServer
 	cfg *services
