@@ -36,16 +36,11 @@ type bigRun struct {
 }
 
 func (s *Suite) big(ctx context.Context) (err error) {
-	c, err := s.cairn(ctx, "big")
+	c, cs, err := s.connect(ctx, "big")
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, c.Stop()) }()
-	cs, err := dial(ctx, c.Endpoints)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, cs.close()) }()
+	defer func() { err = errors.Join(err, cs.close(), c.Stop()) }()
 	if _, err := cs.admin().CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: bigKeyspace}); err != nil {
 		return err
 	}

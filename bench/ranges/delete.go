@@ -31,16 +31,11 @@ type deleteRun struct {
 }
 
 func (s *Suite) deleteInOneRequest(ctx context.Context) (err error) {
-	c, err := s.cairn(ctx, "delete")
+	c, cs, err := s.connect(ctx, "delete")
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, c.Stop()) }()
-	cs, err := dial(ctx, c.Endpoints)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, cs.close()) }()
+	defer func() { err = errors.Join(err, cs.close(), c.Stop()) }()
 	l := &loader{conns: cs, keyspace: deleteKeyspace, valueBytes: s.ValueBytes, seed: s.Seed}
 	start := time.Now()
 	if err := l.store(ctx, s.DeleteKeys); err != nil {

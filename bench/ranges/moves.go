@@ -27,16 +27,11 @@ const (
 )
 
 func (s *Suite) moves(ctx context.Context) (err error) {
-	c, err := s.cairn(ctx, "moves", "--split-bytes", unlimited)
+	c, cs, err := s.connect(ctx, "moves", "--split-bytes", unlimited)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, c.Stop()) }()
-	cs, err := dial(ctx, c.Endpoints)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, cs.close()) }()
+	defer func() { err = errors.Join(err, cs.close(), c.Stop()) }()
 	if err := cs.createKeyspace(ctx, s, "front", frontRanges, frontKeys); err != nil {
 		return err
 	}

@@ -62,16 +62,11 @@ func (s *Suite) scan(ctx context.Context) error {
 const scanKeyspace = "scan"
 
 func (s *Suite) scanCairn(ctx context.Context) (all []scanResult, err error) {
-	c, err := s.cairn(ctx, "scan-cairn")
+	c, cs, err := s.connect(ctx, "scan-cairn")
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, c.Stop()) }()
-	cs, err := dial(ctx, c.Endpoints)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, cs.close()) }()
+	defer func() { err = errors.Join(err, cs.close(), c.Stop()) }()
 	if _, err := cs.admin().CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: scanKeyspace}); err != nil {
 		return nil, err
 	}

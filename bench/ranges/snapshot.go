@@ -30,16 +30,11 @@ type snapshotCell struct {
 }
 
 func (s *Suite) snapshots(ctx context.Context) (err error) {
-	c, err := s.cairn(ctx, "snapshot", "--split-bytes", unlimited)
+	c, cs, err := s.connect(ctx, "snapshot", "--split-bytes", unlimited)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, c.Stop()) }()
-	cs, err := dial(ctx, c.Endpoints)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, cs.close()) }()
+	defer func() { err = errors.Join(err, cs.close(), c.Stop()) }()
 	var cells []snapshotCell
 	for _, n := range []int{1, 2, 10} {
 		if err := cs.createKeyspace(ctx, s, rangesName(n), n, snapshotKeys); err != nil {

@@ -20,16 +20,11 @@ const (
 )
 
 func (s *Suite) splitLatency(ctx context.Context) (err error) {
-	c, err := s.cairn(ctx, "split", "--split-bytes", unlimited)
+	c, cs, err := s.connect(ctx, "split", "--split-bytes", unlimited)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, c.Stop()) }()
-	cs, err := dial(ctx, c.Endpoints)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, cs.close()) }()
+	defer func() { err = errors.Join(err, cs.close(), c.Stop()) }()
 	keys := min(s.Keys, 20_000)
 	for i := range s.Splits {
 		if err := cs.createKeyspace(ctx, s, splitKeyspace(i), 1, keys); err != nil {

@@ -78,6 +78,19 @@ func (s *Suite) cairn(ctx context.Context, name string, extra ...string) (*peer.
 	return peer.Start(ctx, name, peer.Cairn{Path: s.Cairn, Extra: extra, Profile: s.Profiles != ""}, filepath.Join(s.Dir, name))
 }
 
+// connect starts a cluster like cairn, and connects to it.
+func (s *Suite) connect(ctx context.Context, name string, extra ...string) (*peer.Cluster, conns, error) {
+	c, err := s.cairn(ctx, name, extra...)
+	if err != nil {
+		return nil, nil, err
+	}
+	cs, err := dial(ctx, c.Endpoints)
+	if err != nil {
+		return nil, nil, errors.Join(err, c.Stop())
+	}
+	return c, cs, nil
+}
+
 // unlimited is a size that no range reaches.
 const unlimited = "1099511627776"
 

@@ -26,16 +26,11 @@ const (
 type txnCell struct{ clients, ranges int }
 
 func (s *Suite) txns(ctx context.Context) (err error) {
-	c, err := s.cairn(ctx, "txns", "--split-bytes", unlimited)
+	c, cs, err := s.connect(ctx, "txns", "--split-bytes", unlimited)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, c.Stop()) }()
-	cs, err := dial(ctx, c.Endpoints)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, cs.close()) }()
+	defer func() { err = errors.Join(err, cs.close(), c.Stop()) }()
 	if err := cs.createKeyspace(ctx, s, rangesName(txnRanges), txnRanges, txnRanges*txnKeysPerRange); err != nil {
 		return err
 	}
