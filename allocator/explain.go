@@ -8,7 +8,6 @@ import (
 
 // Explanation is what Decide would do with a range now, and why.
 type Explanation struct {
-	Known bool // false if the range is unknown
 	Range Range
 	// InFlight is the decision that is being carried out. Its goal is GoalNone if there is none. Until it ends, nothing else is decided,
 	// and the other fields say what would be.
@@ -31,7 +30,7 @@ func Explain(s *Snapshot, id base.RangeID, from base.NodeID) Explanation {
 	if !ok {
 		return Explanation{Why: "unknown range"}
 	}
-	x := Explanation{Known: true}
+	var x Explanation
 	x.Range, _ = s.Range(id)
 	if u, ok := s.inFlight[at]; ok {
 		x.InFlight = u.decision

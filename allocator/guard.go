@@ -12,7 +12,7 @@ import (
 // quarter of the concurrent moves) above half of the policy's FailedShare, and stop above it, until nodes return or are removed. The replicas of
 // removed nodes are always replaced. A single failed node is never too many.
 //
-// The same limits apply within each value of the tier FailedTier, such as a zone. If a zone fails, its replicas are still replaced, slowly, if
+// Within each value of the tier FailedTier, such as a zone, both limits only slow replacements. If a zone fails, its replicas are still replaced, slowly, if
 // other zones can take them without two replicas sharing a zone that did not before. With five zones and three replicas they can. With three
 // zones they cannot: a second copy in one of the other two zones would not survive another zone's loss either, would use a third more disk, and
 // would move back later. So nothing is copied then, and Withheld has the reason.
@@ -30,7 +30,6 @@ type guard struct {
 type zone struct {
 	name        string
 	failing, in int
-	stop        bool
 }
 
 func (n *node) failing() bool {
@@ -83,12 +82,9 @@ func (g *guard) evaluate(p *Policy) {
 			g.failing, g.in, 100*p.FailedShare)
 	}
 	for prefix, z := range g.zones {
-		stop, slow := tooMany(z.failing, z.in, p.FailedShare)
-		if !stop && !slow {
+		if stop, slow := tooMany(z.failing, z.in, p.FailedShare); !stop && !slow {
 			delete(g.zones, prefix)
-			continue
 		}
-		z.stop = stop
 	}
 }
 

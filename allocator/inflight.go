@@ -64,16 +64,6 @@ func (s *Snapshot) MarkUncertain(id base.RangeID) {
 	}
 }
 
-// InFlight returns the decision that is being carried out for the range.
-func (s *Snapshot) InFlight(id base.RangeID) (Decision, bool) {
-	at, ok := s.byRange[id]
-	if !ok {
-		return Decision{}, false
-	}
-	u, ok := s.inFlight[at]
-	return u.decision, ok
-}
-
 func (s *Snapshot) begin(at row, u inFlight) {
 	s.count(at, -1)
 	s.inFlight[at] = u

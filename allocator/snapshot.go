@@ -338,7 +338,6 @@ type Holding struct {
 	Replicas, Leaders int
 	Bytes             int64
 	Load              float64
-	Moves             int // replicas that are arriving or leaving
 }
 
 // Holding returns what the node holds of this snapshot's ranges.
@@ -350,7 +349,7 @@ func (s *Snapshot) Holding(id base.NodeID) Holding {
 	n := &s.nodes[at]
 	return Holding{
 		Replicas: int(n.sum[dimReplicas]), Leaders: int(n.sum[dimLeaders]), Bytes: n.sum[dimBytes],
-		Load: float64(n.sum[dimLoad]) / loadUnit, Moves: n.moves,
+		Load: float64(n.sum[dimLoad]) / loadUnit,
 	}
 }
 

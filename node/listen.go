@@ -41,13 +41,3 @@ func (n *Node) closeListeners() {
 
 // Addr returns the address that the node listens on.
 func (n *Node) Addr() string { return n.listener.Addr().String() }
-
-// BoundAddr returns the address of the listener for a keyspace, and whether there is one.
-func (n *Node) BoundAddr(keyspace string) (string, bool) {
-	for _, l := range n.keyspaceListeners {
-		if n.keyspaceByPort[l.Addr().(*net.TCPAddr).Port] == keyspace {
-			return l.Addr().String(), true
-		}
-	}
-	return "", false
-}

@@ -32,7 +32,7 @@ func (b bootstrap) Identity() server.Identity {
 	d, id := b.n.disk, b.n.disk.Identity()
 	return server.Identity{
 		ClusterID: id.ClusterId, NodeID: base.NodeID(id.NodeId), StoreUUID: id.StoreUuid, Address: b.n.cfg.Advertise,
-		Version: b.n.cfg.Version, Incarnation: d.Incarnation(), StartID: d.Start().Id, CreatedMicros: id.ClusterCreatedUnixMicros,
+		Version: b.n.cfg.Version, Incarnation: d.Incarnation(), StartID: d.Start().Id,
 	}
 }
 

@@ -292,11 +292,9 @@ type Status struct {
 	Role        Role
 	Term        uint64
 	Leader      base.ReplicaID
-	LeaderNode  base.NodeID
 	Commit      uint64
 	Applied     uint64
 	First, Last uint64
-	LogBytes    uint64
 	Progress    []Progress // on the leader only; sorted by replica
 	Quiescent   bool       // a quiescent leader: not ticked, sends nothing
 	// LeaseLeft is the remaining time of the leader's lease, or 0 if it has none. LeasePermanent is set if the leader is

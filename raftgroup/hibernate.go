@@ -226,7 +226,7 @@ func (r *hibernatedReplica) hasReplicaOn(nodes []base.NodeID) bool {
 func (l *Loop) hibernatedStatus(id base.RangeID, r *hibernatedReplica) Status {
 	ld := l.loadReplica(id)
 	s := Status{
-		Range: id, Replica: r.replica, Descriptor: ld.Descriptor, Term: r.term, Leader: r.lead, LeaderNode: r.fortification.node,
+		Range: id, Replica: r.replica, Descriptor: ld.Descriptor, Term: r.term, Leader: r.lead,
 		Commit: ld.LastIndex, Applied: ld.Applied, First: ld.Truncated.Index + 1, Last: ld.LastIndex, Quiescent: r.leading,
 	}
 	if !r.leading {
@@ -238,7 +238,7 @@ func (l *Loop) hibernatedStatus(id base.RangeID, r *hibernatedReplica) Status {
 		}
 		return s
 	}
-	s.Role, s.LeaderNode = Leader, l.cfg.Node
+	s.Role = Leader
 	g := &group{id: id, replica: r.replica, term: r.term, role: raft.StateLeader, lead: r.replica, leading: true}
 	g.log.desc = ld.Descriptor
 	g.lease.fortifications, g.lease.stale = make(map[base.ReplicaID]Fortification), true

@@ -28,7 +28,6 @@ type Supports interface {
 // Until, no other replica of the range can be elected, and the leader's applied state contains every acknowledged
 // write. A LeaseView is immutable.
 type LeaseView struct {
-	Range          base.RangeID
 	Replica        base.ReplicaID
 	Term           uint64
 	voters         quorum.JointConfig
@@ -85,7 +84,7 @@ func (t supportTimes) AckedIndex(id uint64) (quorum.Index, bool) {
 // leaseView returns the lease of a leader under its applied configuration.
 func (g *group) leaseView() *LeaseView {
 	cs := ConfState(g.log.desc)
-	v := &LeaseView{Range: g.id, Replica: g.replica, Term: g.term, fortifications: make(map[uint64]Fortification, len(g.lease.fortifications))}
+	v := &LeaseView{Replica: g.replica, Term: g.term, fortifications: make(map[uint64]Fortification, len(g.lease.fortifications))}
 	for i, ids := range [][]uint64{cs.Voters, cs.VotersOutgoing} {
 		if len(ids) == 0 {
 			continue

@@ -352,8 +352,8 @@ func (l *Loop) Status(id base.RangeID) (s Status, ok bool) {
 	st := g.rawNode.Status()
 	s = Status{
 		Range: id, Replica: g.replica, Descriptor: g.log.desc, Role: g.roleNow(), Term: st.GetTerm(), Leader: g.lead,
-		LeaderNode: g.nodeOf(g.lead), Commit: st.GetCommit(), Applied: g.applied,
-		First: g.log.truncated.Index + 1, Last: g.log.last, LogBytes: g.log.bytes, Quiescent: g.quiescent(),
+		Commit: st.GetCommit(), Applied: g.applied,
+		First: g.log.truncated.Index + 1, Last: g.log.last, Quiescent: g.quiescent(),
 	}
 	l.leaseStatus(g, &s)
 	for rid, p := range st.Progress {

@@ -270,10 +270,7 @@ func (p *peer) status() (s PeerStatus, ok bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	s = PeerStatus{Node: p.id, Up: p.up || !p.tried, Sent: p.sent, SentBytes: p.bytes, ReceivedBytes: p.received.Load(), Dropped: p.dropped}
-	s.Address, ok = p.t.cfg.Resolver.Address(p.id)
-	if p.err != nil {
-		s.LastError = p.err.Error()
-	}
+	_, ok = p.t.cfg.Resolver.Address(p.id)
 	for _, q := range p.queues {
 		if q != nil {
 			s.Queued += uint64(len(q.frames))

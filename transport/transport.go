@@ -19,9 +19,6 @@ const (
 	Support       // store-level support: a few bytes, several times per second
 )
 
-// Classes is the number of classes, and the highest one.
-const Classes = Support
-
 // Transport sends data to other nodes. All methods are safe for concurrent use.
 type Transport interface {
 	// Send queues a frame without blocking, and takes ownership of it. It returns *base.Throttled if the queue is full, and ErrUnreachable (wrapped
@@ -85,9 +82,7 @@ type Resolver interface {
 // PeerStatus describes the connection to a peer, for users and metrics.
 type PeerStatus struct {
 	Node                             base.NodeID
-	Address                          string
 	Up                               bool
-	LastError                        string
 	Queued, Sent, Dropped, SentBytes uint64
 	ReceivedBytes                    uint64 // bytes of received frames
 }

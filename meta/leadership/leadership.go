@@ -47,8 +47,8 @@ func (p Position) Compare(q Position) int {
 type Held struct {
 	// Position is the end of the copy's log. A copy that is still being made reports what its source held when copying started.
 	Position Position
-	Whole    bool // false: the copy is still being made, and cannot lead
-	History  uint64 // see shard.Held.History
+	Whole    bool     // false: the copy is still being made, and cannot lead
+	History  uint64   // see shard.Held.History
 	Heard    Position // latest position of its leader that the copy knows
 }
 

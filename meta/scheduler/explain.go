@@ -2,7 +2,6 @@ package scheduler
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
@@ -79,36 +78,6 @@ func candidate(m *metapb.RangeDescriptor, c *allocator.Score) *metapb.Candidate 
 	}
 	if c.Parts != "" {
 		out.InFavour = strings.Split(c.Parts, ", ")
-	}
-	return out
-}
-
-// Finding is an objection to a planned change.
-type Finding struct {
-	Range    base.RangeID // the first range concerned; 0 if it concerns none in particular
-	Keyspace base.KeyspaceID
-	Count    int // number of ranges concerned
-	What     string
-	Next     string // what to do
-}
-
-// SafeToStop returns the objections to stopping these nodes at once, and the number of ranges that were checked.
-func (s *Scheduler) SafeToStop(nodes []base.NodeID) (findings []Finding, ranges int) {
-	return s.findings(allocator.SafeToStop(s.snap, slices.Clone(nodes))), len(s.ranges)
-}
-
-// CanDecommission returns the objections to removing these nodes for good, and the number of ranges that were checked.
-func (s *Scheduler) CanDecommission(nodes []base.NodeID) (findings []Finding, ranges int) {
-	return s.findings(allocator.CanDecommission(s.snap, slices.Clone(nodes))), len(s.ranges)
-}
-
-func (s *Scheduler) findings(in []allocator.Finding) (out []Finding) {
-	for _, f := range in {
-		found := Finding{Range: f.Range, Count: f.Count, What: f.What, Next: f.Next}
-		if r := s.ranges[f.Range]; r != nil {
-			found.Keyspace = base.KeyspaceID(r.desc.KeyspaceId)
-		}
-		out = append(out, found)
 	}
 	return out
 }

@@ -282,7 +282,7 @@ func state(s metapb.NodeState) allocator.NodeState {
 
 // SetPolicies replaces all stored policies.
 func (s *Scheduler) SetPolicies(records []*metapb.PolicyRecord) {
-	s.policies, s.policy, s.busyThreshold = records, Policies(records), busyThresholdOf(records)
+	s.policy, s.busyThreshold = Policies(records), busyThresholdOf(records)
 	s.snap.SetPolicy(s.policy)
 	for _, id := range slices.Sorted(maps.Keys(s.nodes)) {
 		s.updateNode(id)

@@ -37,10 +37,9 @@ type reservation struct {
 }
 
 type promise struct {
-	seq    uint64
-	bytes  int64
-	until  base.Instant
-	urgent bool
+	seq   uint64
+	bytes int64
+	until base.Instant
 }
 
 // NewReservations returns an empty set.
@@ -66,7 +65,7 @@ func (r *Reservations) Reserve(m *rangepb.ReserveRequest, room Capacity, now bas
 	switch {
 	case why == "":
 		delete(r.refusedUrgent, key)
-		r.promises[key] = promise{seq: m.Seq, bytes: int64(m.Bytes), until: now.Add(change.Timeout(m.TimeoutMicros)), urgent: m.Urgent}
+		r.promises[key] = promise{seq: m.Seq, bytes: int64(m.Bytes), until: now.Add(change.Timeout(m.TimeoutMicros))}
 		return &rangepb.ReserveResponse{Granted: true}
 	case m.Urgent && len(r.refusedUrgent) < reservationsPerNode:
 		r.refusedUrgent[key] = now.Add(3 * DecideRetry) // two retries, and the time on the way

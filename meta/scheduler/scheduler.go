@@ -112,7 +112,6 @@ type Scheduler struct {
 	refusals     map[base.RangeID]refusals
 	pendingLoads []pendingLoad // ordered by time
 
-	policies       []*metapb.PolicyRecord
 	policy         allocator.Policy
 	busyThreshold  busyThreshold
 	medianCapacity medianCapacity

@@ -55,7 +55,7 @@ func (l *Lessor) answer(id base.RangeID, q *rangepb.QueryLeasesRequest, catchUp 
 		l.cfg.Store.KeepAwake(id) // a hibernated range has no visible lease, but may have one at the next attempt
 		return nil, &base.NotLeader{Range: id}
 	}
-	a := &request{l: l, h: h, q: q, lease: lease, out: &rangepb.QueryLeasesResponse{}}
+	a := &request{l: l, h: h, q: q, out: &rangepb.QueryLeasesResponse{}}
 	if q.List || q.KeysOf != 0 { // what is read from the store must be as new as anything that a follower has shown
 		if err := caughtUp(lease, catchUp); err != nil {
 			return nil, err
@@ -91,13 +91,12 @@ func caughtUp(lease store.Lease, catchUp func() error) error {
 
 // request is a query that is being answered.
 type request struct {
-	l     *Lessor
-	h     *leadership
-	q     *rangepb.QueryLeasesRequest
-	view  *apply.View
-	lease store.Lease
-	out   *rangepb.QueryLeasesResponse
-	kept  uint64
+	l    *Lessor
+	h    *leadership
+	q    *rangepb.QueryLeasesRequest
+	view *apply.View
+	out  *rangepb.QueryLeasesResponse
+	kept uint64
 }
 
 // checkRange returns an error unless the range holds everything that the query is about.

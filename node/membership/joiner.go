@@ -48,8 +48,6 @@ type Joiner struct {
 // Outcome describes the membership of a node.
 type Outcome struct {
 	Identity *metapb.StoreIdentity
-	// Founded is set if this node has just bootstrapped the cluster and is its only member.
-	Founded bool
 	// Nodes and Root come from the member that admitted this node. Nodes of a new cluster is this node.
 	Nodes []*metapb.NodeRecord
 	Root  *metapb.RangeDescriptor
@@ -241,7 +239,7 @@ func (j *Joiner) createCluster(changes uint64) error {
 		return fmt.Errorf("join: write the new cluster's data: %w", err)
 	}
 	j.cfg.Logger.Info("created a new cluster", "cluster", fmt.Sprintf("%x", id.ClusterId), "node", id.NodeId)
-	j.enter(&Outcome{Identity: id, Founded: true, Nodes: []*metapb.NodeRecord{self}})
+	j.enter(&Outcome{Identity: id, Nodes: []*metapb.NodeRecord{self}})
 	return nil
 }
 

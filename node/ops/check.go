@@ -47,13 +47,6 @@ func ids(nodes []uint64) []base.NodeID {
 	return out
 }
 
-// union returns the nodes of both lists, sorted and without duplicates.
-func union(a, b []uint64) []uint64 {
-	out := append(slices.Clone(a), b...)
-	slices.Sort(out)
-	return slices.Compact(out)
-}
-
 // refuseFindings returns one error for all findings, or nil if there are none. The next step is that of the first finding, or, if there are too few nodes, the
 // commands that lower the number of replicas accordingly.
 func (c *cluster) refuseFindings(what string, findings []allocator.Finding) error {

@@ -58,7 +58,7 @@ func (m *Manager) judgeStop(ctx context.Context, nodes []uint64, hold time.Durat
 				return false, err
 			}
 		}
-		resp = state.safeToStop(union(c.Op.Nodes, operation.NodesOnHold(r.ops)), c.Op.Nodes)
+		resp = state.safeToStop(operation.NodesOnHold(append(slices.Clip(r.ops), c.Op)), c.Op.Nodes)
 		if why := r.state().Conflict(c.Op.Nodes, metapb.OperationKind_OPERATION_KIND_ROLLOUT); why != "" {
 			resp.Safe, resp.Findings = false, append(resp.Findings, &clusterpb.StopFinding{What: why, Next: "wait for the rollout, or pause it (cairn op pause)"})
 		}

@@ -157,14 +157,13 @@ type Bootstrap interface {
 
 // Identity identifies a node.
 type Identity struct {
-	ClusterID     uint64
-	NodeID        base.NodeID
-	StoreUUID     []byte
-	Address       string // advertised
-	Version       string
-	Incarnation   base.Incarnation
-	StartID       uint64 // random, for each start
-	CreatedMicros int64  // creation of the cluster in Unix microseconds
+	ClusterID   uint64
+	NodeID      base.NodeID
+	StoreUUID   []byte
+	Address     string // advertised
+	Version     string
+	Incarnation base.Incarnation
+	StartID     uint64 // random, for each start
 }
 
 // services is what all services of a server use.

@@ -116,7 +116,7 @@ func (c *services) askNode(ctx context.Context, n *metapb.NodeRecord, req *clust
 // merge builds the cluster status from the nodes' responses.
 func merge(cluster uint64, answers []answer) *clusterpb.StatusResponse {
 	resp := &clusterpb.StatusResponse{ClusterId: cluster}
-	reports := make(map[base.RangeID][]replicaReport)
+	reports := make(map[base.RangeID][]*clusterpb.ReplicaStatus)
 	for _, a := range answers {
 		e := &clusterpb.NodeEntry{Node: a.record, Reachable: a.err == nil, Supports: a.status.GetSupports(), Report: a.status.GetReport(),
 			Security: a.status.GetSecurity()}
@@ -129,7 +129,7 @@ func merge(cluster uint64, answers []answer) *clusterpb.StatusResponse {
 				continue // an uninitialized replica does not know its range
 			}
 			id := base.RangeID(r.Descriptor_.GetRangeId())
-			reports[id] = append(reports[id], replicaReport{node: a.record.NodeId, ReplicaStatus: r})
+			reports[id] = append(reports[id], r)
 		}
 	}
 	for _, replicas := range reports {
@@ -143,32 +143,26 @@ func merge(cluster uint64, answers []answer) *clusterpb.StatusResponse {
 	return resp
 }
 
-// replicaReport is the state of a replica as reported by its node.
-type replicaReport struct {
-	node uint64
-	*clusterpb.ReplicaStatus
-}
-
 // mergeRange uses the newest descriptor, and the leader of the highest term for which a leader is known. A replica at a higher term without a leader is a
 // candidate; its term is shown only if there is no leader.
-func mergeRange(replicas []replicaReport) *clusterpb.RangeEntry {
+func mergeRange(replicas []*clusterpb.ReplicaStatus) *clusterpb.RangeEntry {
 	e := &clusterpb.RangeEntry{}
 	var leaderTerm, highest uint64
 	var leader *clusterpb.ReplicaStatus // the leader's own report, if it is reachable
 	byReplica := make(map[uint64]*clusterpb.ReplicaStatus)
 	for _, r := range replicas {
-		byReplica[r.ReplicaId] = r.ReplicaStatus
+		byReplica[r.ReplicaId] = r
 		highest = max(highest, r.Term)
 		if e.Descriptor_ == nil || r.Descriptor_.GetGeneration() > e.Descriptor_.Generation {
 			e.Descriptor_ = r.Descriptor_
 		}
-		if id := leaderOf(r.ReplicaStatus); id != 0 && r.Term > leaderTerm {
+		if id := leaderOf(r); id != 0 && r.Term > leaderTerm {
 			leaderTerm, e.LeaderReplica = r.Term, id
 		}
 	}
 	for _, r := range replicas {
 		if r.Leader && r.Term == leaderTerm {
-			leader = r.ReplicaStatus
+			leader = r
 			e.LeaderReplica = r.ReplicaId
 		}
 	}

@@ -110,5 +110,5 @@ func (s *Supporter) Supports(id base.NodeID) (Token, base.Incarnation, bool) {
 }
 
 // Silent reports whether promises of earlier processes of this node may still be in force, so that it must neither vote
-// nor campaign.
+// nor campaign. It states the rule for this package's model; raftgroup.Config.SilenceLimit enforces it.
 func (s *Supporter) Silent(now base.Instant) bool { return now.Sub(s.started) <= s.cfg.MaxDuration }

@@ -70,9 +70,6 @@ func (n *Network) Hold(from, to base.NodeID) { n.set(n.held, from, to, true) }
 // Release ends Hold.
 func (n *Network) Release(from, to base.NodeID) { n.set(n.held, from, to, false) }
 
-// Heal ends Partition.
-func (n *Network) Heal(from, to base.NodeID) { n.set(n.cut, from, to, false) }
-
 func (n *Network) set(m map[link]bool, from, to base.NodeID, on bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -130,7 +127,7 @@ func (t *Node) Send(to base.NodeID, class transport.Class, bytes []byte) error {
 	l := link{t.id, to}
 	if reason := n.unreachable(l); reason != "" {
 		st.Dropped++
-		st.Up, st.LastError = false, reason
+		st.Up = false
 		notify := !t.down[to]
 		t.down[to] = true
 		n.mu.Unlock()
@@ -161,7 +158,7 @@ func (t *Node) Send(to base.NodeID, class transport.Class, bytes []byte) error {
 
 func (t *Node) peer(id base.NodeID) *transport.PeerStatus {
 	if t.status[id] == nil {
-		t.status[id] = &transport.PeerStatus{Node: id, Address: id.String()}
+		t.status[id] = &transport.PeerStatus{Node: id}
 	}
 	return t.status[id]
 }
