@@ -7,7 +7,8 @@ fresh=$(mktemp -d)
 trap 'rm -rf "$fresh"' EXIT
 "$@" generate -o "$fresh"
 
-if ! diff -rq --exclude='*.proto' --exclude='*.yaml' "$fresh/api" api || ! diff -q {"$fresh"/,}node/rest/openapi.swagger.json; then
+# internal/tidy finds generated files whose .proto file is gone.
+if ! (cd "$fresh" && find . -type f) | xargs -I{} cmp "$fresh/{}" {}; then
 	echo "the generated files do not match the .proto files: run make proto, and commit the result" >&2
 	exit 1
 fi
