@@ -26,11 +26,16 @@ const (
 type txnCell struct{ clients, ranges int }
 
 func (s *Suite) txns(ctx context.Context) (err error) {
-	c, cs, err := s.connect(ctx, "txns", "--split-bytes", unlimited)
+	c, err := s.cairn(ctx, "txns", "--split-bytes", unlimited)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, cs.close(), c.Stop()) }()
+	defer func() { err = errors.Join(err, c.Stop()) }()
+	cs, err := dial(ctx, c.Endpoints)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, cs.close()) }()
 	if err := cs.createKeyspace(ctx, s, rangesName(txnRanges), txnRanges, txnRanges*txnKeysPerRange); err != nil {
 		return err
 	}
