@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/pki"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/systable"
 )
@@ -47,8 +48,6 @@ type Joiner struct {
 // Outcome describes the membership of a node.
 type Outcome struct {
 	Identity *metapb.StoreIdentity
-	// Founded is set if this node has just bootstrapped the cluster and is its only member.
-	Founded bool
 	// Nodes and Root come from the member that admitted this node. Nodes of a new cluster is this node.
 	Nodes []*metapb.NodeRecord
 	Root  *metapb.RangeDescriptor
@@ -100,7 +99,7 @@ func (j *Joiner) Run(ctx context.Context) (*Outcome, error) {
 			j.waiting.Store(&reason)
 			if reason != "" && reason != logged {
 				level := slog.LevelInfo
-				if strings.Contains(reason, wrongToken) {
+				if strings.Contains(reason, pki.ErrToken.Error()) {
 					level = slog.LevelWarn
 				}
 				j.cfg.Logger.Log(ctx, level, "waiting to join a cluster", "reason", reason)
@@ -240,7 +239,7 @@ func (j *Joiner) createCluster(changes uint64) error {
 		return fmt.Errorf("join: write the new cluster's data: %w", err)
 	}
 	j.cfg.Logger.Info("created a new cluster", "cluster", fmt.Sprintf("%x", id.ClusterId), "node", id.NodeId)
-	j.enter(&Outcome{Identity: id, Founded: true, Nodes: []*metapb.NodeRecord{self}})
+	j.enter(&Outcome{Identity: id, Nodes: []*metapb.NodeRecord{self}})
 	return nil
 }
 
