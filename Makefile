@@ -247,6 +247,15 @@ jepsen-quick: build ## test a cluster of processes with random faults, splits, m
 	bin/jepsen run --for 60s --database mixed --clients 12 --nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,restart-agent --report out/jepsen/$(JEPSEN_NAME)-shards
 	$(JEPSEN_POSTGRES) --for 50s --nemesis pg-kill-machine,pg-pause-machine,pg-isolate,pg-disk-full --report out/jepsen/$(JEPSEN_NAME)-postgres
 
+ENDURANCE_FOR   ?= 1h
+ENDURANCE_PAUSE ?= 20ms
+
+.PHONY: endurance
+endurance: ## run all workloads with faults for ENDURANCE_FOR (1h), and fail if memory, files, goroutines or latency keep growing (root)
+	go build -trimpath -o bin/jepsen ./cmd/jepsen
+	bin/jepsen run --endurance --for $(ENDURANCE_FOR) --pause $(ENDURANCE_PAUSE) --database agent --nodes 4 --clients 42 \
+		--min-quiet-rate 10 --max-recovery 2m --report out/jepsen/$(JEPSEN_NAME)-endurance
+
 .PHONY: clean
 clean: ## delete all build output
 	rm -rf bin out bench/out

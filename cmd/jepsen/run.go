@@ -29,18 +29,18 @@ const (
 
 // runFlags are the flags of run.
 type runFlags struct {
-	nodes, clients, minOK int
-	length                time.Duration
-	workloads, nemeses    []string
-	mix, loopback         bool
-	seed                  uint64
-	report, output        string
-	binary, database      string
-	flaw                  string
-	rate, quiet           float64
-	recovery              time.Duration
-	logger                *slog.Logger
-	reportRoot, started   string
+	nodes, clients, minOK    int
+	length, pause            time.Duration
+	workloads, nemeses       []string
+	mix, loopback, endurance bool
+	seed                     uint64
+	report, output           string
+	binary, database         string
+	flaw                     string
+	rate, quiet              float64
+	recovery                 time.Duration
+	logger                   *slog.Logger
+	reportRoot, started      string
 }
 
 func newRun(out, errOut io.Writer) *cobra.Command {
@@ -74,6 +74,8 @@ then under each nemesis in turn. The history of each stage is checked. Nemeses t
 	fs.StringVar(&f.database, "database", "", "run the spread workloads on the shards of a database; `MODE` is postgres or, for shardkv, embedded, agent (a process beside each node) or mixed")
 	fs.StringVar(&f.flaw, "flaw", "", "weaken PostgreSQL to see the run fail; `NAME` is no-module or local-commit")
 	fs.BoolVar(&f.mix, "mix", false, "inject pairs of nemeses instead of one after the other")
+	fs.BoolVar(&f.endurance, "endurance", false, "measure memory, files and latency after each stage, and fail if one keeps growing; uses the nemeses that can spare two nodes")
+	fs.DurationVar(&f.pause, "pause", 0, "pause of each client after each request, which limits the load")
 	fs.Uint64Var(&f.seed, "seed", 0, "`SEED` of all random choices, such as order, durations and target nodes (default: the time)")
 	fs.StringVar(&f.report, "report", "", "`DIR` of the report (default: out/jepsen/ and the time)")
 	fs.StringVar(&f.binary, "binary", "", "`FILE` of the cairn binary to run (default: built from this module)")
@@ -132,12 +134,16 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 	if database == jepsen.Postgres && slices.Equal(f.nemeses, []string{"all"}) {
 		f.nemeses = []string{string(jepsen.Servers)}
 	}
-	if f.database != "" && slices.Contains(f.workloads, "all") {
+	if f.endurance && (f.mix || f.minOK > 0 || database != "" && database != jepsen.Agent || !slices.Contains(f.workloads, "all")) {
+		problems = append(problems, errors.New("--endurance runs all workloads, without --mix and --min-operations, and with no --database other than agent"))
+	}
+	onlyShards := f.database != "" && !f.endurance
+	if onlyShards && slices.Contains(f.workloads, "all") {
 		f.workloads = database.Workloads()
 	}
 	ks, err := kinds(f.workloads)
 	for _, k := range ks {
-		if f.database != "" && !slices.Contains(database.Workloads(), k.Name) {
+		if onlyShards && !slices.Contains(database.Workloads(), k.Name) {
 			problems = append(problems, fmt.Errorf("--workload %s cannot run on shards: use %s", k.Name, strings.Join(database.Workloads(), ", ")))
 		}
 	}
@@ -166,7 +172,7 @@ func (f *runFlags) missing(ks []linearizability.Kind) (missing map[jepsen.Capabi
 		missing[jepsen.Ranges] = "no workload uses a keyspace with many ranges"
 	}
 	database := jepsen.Database(f.database)
-	if database != "" {
+	if database != "" && !f.endurance {
 		missing[jepsen.Ranges] = "shards do not split"
 	}
 	if database == "" || database == jepsen.Postgres {
@@ -206,7 +212,7 @@ func (f *runFlags) run(ctx context.Context, out io.Writer) error {
 	}
 	rep, err := f.start(ctx, dir, jepsen.Options{
 		Name: filepath.Base(dir), Dir: dir, Workloads: ks, Nemeses: nemeses, Skipped: skipped, Mix: f.mix, Clients: f.clients,
-		Length: f.length, Seed: f.seed, MinOK: f.minOK, Logger: f.logger,
+		Length: f.length, Pause: f.pause, Seed: f.seed, MinOK: f.minOK, Logger: f.logger,
 		Limits: jepsen.Limits{Rate: f.rate, QuietRate: f.quiet, Recovery: f.recovery},
 	})
 	if err != nil {
@@ -230,7 +236,8 @@ func (f *runFlags) start(ctx context.Context, dir string, o jepsen.Options) (rep
 	}
 	stores := filepath.Join(dir, "cluster")
 	c, err := jepsen.Start(ctx, jepsen.Config{
-		Nodes: f.nodes, Dir: stores, Binary: f.binary, Loopback: f.loopback, Database: jepsen.Database(f.database), Flaw: jepsen.Flaw(f.flaw), Logger: f.logger,
+		Nodes: f.nodes, Dir: stores, Binary: f.binary, Loopback: f.loopback, Database: jepsen.Database(f.database), Flaw: jepsen.Flaw(f.flaw),
+		Endurance: f.endurance, Logger: f.logger,
 	})
 	if err != nil {
 		return nil, err

@@ -44,6 +44,8 @@ type clientPool struct {
 	endpoints func() []string // addresses of the nodes, read again for each new connection
 	record    *recorder
 	meter     *meter
+	calls     *meter        // of this stage, and without watches, which last as long as the client chooses
+	pause     time.Duration // after each request
 	ids       *atomic.Int64 // last client number; numbers are unique in the run
 	workloads []*stageWorkload
 	streams   streams // watch streams shared by several clients
@@ -131,13 +133,16 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 			if c.work.usesLeases {
 				idle = pauseLease
 			}
-			pause(ctx, stop, idle)
+			pause(ctx, stop, max(idle, c.load.pause))
 			continue
 		}
 		start := time.Now()
 		op, err := c.caller.do(ctx, req, false)
 		ended := time.Now()
 		c.load.meter.note(ended, ended.Sub(start), op.Outcome)
+		if _, watch := req.(*followpb.FollowRequest); !watch && c.load.calls != nil {
+			c.load.calls.note(ended, ended.Sub(start), op.Outcome)
+		}
 		c.work.ended(op)
 		switch {
 		case op.Outcome == linearizability.OK && streamBroke(op.Response):
@@ -150,6 +155,9 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 		case retryElsewhere(err):
 			c.caller.nextNode()
 			pause(ctx, stop, pauseRefused)
+		}
+		if c.load.pause > 0 {
+			pause(ctx, stop, c.load.pause)
 		}
 	}
 }

@@ -30,7 +30,9 @@ type Config struct {
 	Loopback bool
 	Database Database
 	Flaw     Flaw
-	Logger   *slog.Logger
+	// Endurance makes Run an endurance run: see docs/endurance.md. Database must be Agent or empty.
+	Endurance bool
+	Logger    *slog.Logger
 }
 
 // Cluster is a set of nodes that run as processes on this machine. Its methods are safe for concurrent use.
@@ -39,6 +41,7 @@ type Cluster struct {
 	binary      string
 	network     *network // nil on the loopback interface
 	logger      *slog.Logger
+	endurance   bool
 	splits      splitState
 	group       *shardGroup   // nil without a database
 	sql         *sqlClient    // the group's client; nil without PostgreSQL
@@ -70,7 +73,7 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("cluster: %w", err)
 	}
-	c = &Cluster{binary: cfg.Binary, logger: cfg.Logger}
+	c = &Cluster{binary: cfg.Binary, logger: cfg.Logger, endurance: cfg.Endurance}
 	if c.binary == "" {
 		if c.binary, err = build(ctx, cfg.Dir, "cairn"); err != nil {
 			return nil, err
@@ -99,9 +102,13 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 		c.Nodes = append(c.Nodes, n)
 	}
 	if cfg.Database != "" {
-		if err := c.addDatabases(ctx, cfg); err != nil {
-			return nil, err
-		}
+		err = c.addDatabases(ctx, cfg)
+	}
+	if err == nil && cfg.Endurance {
+		err = c.addEnduranceFlags()
+	}
+	if err != nil {
+		return nil, err
 	}
 	for _, n := range c.Nodes {
 		if err := n.start(); err != nil {

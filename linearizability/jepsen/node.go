@@ -25,6 +25,7 @@ type Node struct {
 	args   []string
 	enter  []string // command that runs the binary in the node's namespace; empty on the loopback interface
 
+	pprof    string   // address of the profiles; empty except in an endurance run
 	endpoint string   // of the database; empty without one
 	agent    *Node    // the database's process, if it has its own
 	machine  *machine // nil without PostgreSQL

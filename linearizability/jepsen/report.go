@@ -6,6 +6,8 @@ import (
 	"os"
 	"path/filepath"
 	"time"
+
+	"github.com/cairndb/cairn/linearizability/growth"
 )
 
 // ReportVersion is the version of Report's JSON encoding. Within a version, fields are only added.
@@ -37,6 +39,8 @@ type Report struct {
 	NemesisOperations map[string]*OperationCounts `json:"acts,omitempty"` // by nemesis
 	Stages            []StageReport               `json:"stages"`
 	Skipped           []Skip                      `json:"skipped"`
+
+	Growth []*growth.Quantity `json:"growth,omitempty"` // of an endurance run
 
 	Bands   []Band       `json:"bands"`
 	Leaders []LeaderMark `json:"leaders"`
@@ -131,6 +135,7 @@ const (
 	summaryFile  = "summary.json"
 	pageFile     = "index.html"
 	timelineFile = "timeline.svg"
+	curvesFile   = "endurance.svg"
 )
 
 // write writes the report to its folder.

@@ -26,6 +26,7 @@ type Options struct {
 	Skipped   []Skip // requested nemeses that this machine cannot run
 	Mix       bool   // inject pairs of nemeses
 	Clients   int
+	Pause     time.Duration // of each client after each request
 	Length    time.Duration
 	Seed      uint64
 	Limits    Limits
@@ -51,6 +52,8 @@ type run struct {
 	waitReplicated func(context.Context) error // waits until each range has its replicas
 	waitCovered    func(context.Context) ([]*clusterpb.IndexedRange, error)
 	manyRanges     keyspace // keyspace with many ranges, if a workload supports it
+	shards         keyspace // shard group of the database, if there is one
+	gauges         *gauges  // nil except in an endurance run
 
 	report    *Report
 	start     time.Time
@@ -66,6 +69,9 @@ type run struct {
 func Run(ctx context.Context, c *Cluster, o Options) (*Report, error) {
 	if o.Clients < 1 || len(o.Workloads) == 0 || o.Clients < len(o.Workloads) {
 		return nil, fmt.Errorf("%d clients for %d workloads: need at least one client per workload", o.Clients, len(o.Workloads))
+	}
+	if c.endurance {
+		return newRun(c, o).runStages(ctx, planEndurance(o.Nemeses, o.Length, o.Seed))
 	}
 	stages, skipped := plan(o.Nemeses, o.Length, o.Mix, o.Seed)
 	o.Skipped = slices.Concat(o.Skipped, skipped)
@@ -91,8 +97,9 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 		return nil, fmt.Errorf("report: %w", err)
 	}
 	if g := r.cluster.group; g != nil {
-		r.manyRanges = keyspace{id: g.id, name: groupName, group: g}
-	} else if slices.ContainsFunc(r.Workloads, func(k linearizability.Kind) bool { return k.SplitKey != nil }) {
+		r.shards = keyspace{id: g.id, name: groupName, group: g}
+	}
+	if slices.ContainsFunc(r.Workloads, func(k linearizability.Kind) bool { return k.SplitKey != nil && !r.onShards(k) }) {
 		id, err := r.cluster.CreateKeyspace(ctx, manyRangesKeyspace)
 		if err != nil {
 			return nil, err
@@ -105,7 +112,26 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 		r.marks.watch(watchCtx, func(ctx context.Context) (int, error) { return r.cluster.Leader(ctx, base.KeyspaceDefault) })
 		close(watched)
 	}()
-	ran, planned, ok := 0, len(stages), 0
+	loop := r.repeat
+	if r.cluster.endurance {
+		loop = r.endure
+	}
+	ran, planned := loop(ctx, stages)
+	r.finalChecks(ctx, ran, planned)
+	stopWatch()
+	<-watched
+	r.finish()
+	return r.report, r.report.write(r.Dir)
+}
+
+// onShards reports whether a workload runs on the shards of the database.
+func (r *run) onShards(k linearizability.Kind) bool {
+	return r.shards.group != nil && slices.Contains(r.shards.group.workloads, k.Name)
+}
+
+// repeat runs the stages, and repeats them to reach Options.MinOK. It returns the number of completed stages, and of those that were due.
+func (r *run) repeat(ctx context.Context, stages []stage) (ran, due int) {
+	planned, ok := len(stages), 0
 	for ran < len(stages) && r.stage(ctx, stages[ran]) {
 		ok += int(r.report.Stages[ran].Operations.OK)
 		if ran++; ran == len(stages) && ok < r.MinOK && ran < maxPasses*planned {
@@ -113,11 +139,7 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 			stages[ran].Number = ran
 		}
 	}
-	r.finalChecks(ctx, ran, len(stages))
-	stopWatch()
-	<-watched
-	r.finish()
-	return r.report, r.report.write(r.Dir)
+	return ran, len(stages)
 }
 
 // finish adds up the results of the stages.

@@ -27,7 +27,7 @@ func (r *run) stage(ctx context.Context, s stage) bool {
 		r.report.fail(s.Number, "harness", "%v", err)
 		return false
 	}
-	l := &clientPool{endpoints: r.endpoints, record: record, meter: r.meter, ids: &r.ids, workloads: r.workloads(s.Number)}
+	l := &clientPool{endpoints: r.endpoints, record: record, meter: r.meter, calls: newMeter(time.Now()), pause: r.Pause, ids: &r.ids, workloads: r.workloads(s.Number)}
 	if r.cluster != nil {
 		r.cluster.splits.reset(func(rand *base.Rand) []byte { return l.drawSplitKey(r.manyRanges.id, rand) })
 	}
@@ -62,7 +62,11 @@ func (r *run) workloads(number int) []*stageWorkload {
 	var out []*stageWorkload
 	for _, k := range r.Workloads {
 		prefix := stagePrefix(number) + k.Name + "/"
-		out = append(out, newStageWorkload(k, prefix, r.manyRanges))
+		spread := r.manyRanges
+		if r.onShards(k) {
+			spread = r.shards
+		}
+		out = append(out, newStageWorkload(k, prefix, spread))
 	}
 	return out
 }
@@ -124,6 +128,9 @@ func (r *run) drive(ctx context.Context, s stage, l *clientPool, rep *StageRepor
 	close(stop)
 	<-ended
 	r.rates(s, rep, p)
+	if r.gauges != nil {
+		r.gauges.noteLatency(r.now(), l.calls.during(r.start, p.quiet))
+	}
 	if err != nil {
 		return err
 	}
@@ -266,8 +273,10 @@ func (r *run) rangesServe(limit context.Context, l *clientPool) error {
 	if err != nil {
 		return fmt.Errorf("ranges do not cover their keyspaces: %w", err)
 	}
-	if g := r.manyRanges.group; g != nil {
-		return g.waitServing(limit, g.shards)
+	if g := r.shards.group; g != nil {
+		if err := g.waitServing(limit, g.shards); err != nil {
+			return err
+		}
 	}
 	for i, rg := range all {
 		d := rg.Descriptor_

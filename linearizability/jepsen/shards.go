@@ -52,6 +52,8 @@ type shardGroup struct {
 	routes *goclient.ShardMap
 	shards []shard.ID
 	kv     databaseClient
+
+	workloads []string // those that can run on it
 }
 
 // addDatabases builds the database, and makes all nodes run it.
@@ -63,7 +65,7 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	if err != nil {
 		return err
 	}
-	addresses, err := c.databaseAddresses()
+	addresses, err := c.otherAddresses(databasePort)
 	if err != nil {
 		return err
 	}
@@ -94,14 +96,14 @@ func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 	n.agent = &Node{Name: n.Name + "-agent", Log: n.Dir + "-agent.log", binary: binary, args: append(serve, "--socket", socket), enter: n.enter}
 }
 
-// databaseAddresses returns the database's address on each node.
-func (c *Cluster) databaseAddresses() (out []string, err error) {
+// otherAddresses returns a further address of each node. On the loopback interface, it has a free port instead of the given one.
+func (c *Cluster) otherAddresses(port string) (out []string, err error) {
 	nodes := c.allNodes()
 	if c.network == nil {
 		return freeport.Reserve(len(nodes))
 	}
 	for _, n := range nodes {
-		out = append(out, net.JoinHostPort(n.IP, databasePort))
+		out = append(out, net.JoinHostPort(n.IP, port))
 	}
 	return out, nil
 }
@@ -125,7 +127,7 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 			return err
 		}
 	}
-	g := &shardGroup{shards: shardIDs(groupShards)}
+	g := &shardGroup{shards: shardIDs(groupShards), workloads: cfg.Database.Workloads()}
 	if cfg.Database == Postgres {
 		g.shards = shardIDs(postgresShards)
 	}

@@ -2,6 +2,7 @@ package jepsen
 
 import (
 	"math"
+	"slices"
 	"sync"
 	"time"
 
@@ -124,10 +125,7 @@ func (m *meter) points(most int) []Point {
 		var sum bucket
 		n := min(per, len(m.buckets)-i)
 		for _, b := range m.buckets[i : i+n] {
-			sum.counts.add(b.counts)
-			for s, c := range b.latency {
-				sum.latency[s] += c
-			}
+			sum.add(&b)
 		}
 		width := float64(n) * bucketWidth.Seconds()
 		out = append(out, Point{
@@ -137,6 +135,27 @@ func (m *meter) points(most int) []Point {
 		})
 	}
 	return out
+}
+
+// during returns the sum of the buckets that lie within one of the intervals, which are relative to origin.
+func (m *meter) during(origin time.Time, of []interval) *bucket {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	var sum bucket
+	for i := range m.buckets {
+		from := m.start.Sub(origin) + time.Duration(i)*bucketWidth
+		if slices.ContainsFunc(of, func(s interval) bool { return s.from <= from && from+bucketWidth <= s.to }) {
+			sum.add(&m.buckets[i])
+		}
+	}
+	return &sum
+}
+
+func (b *bucket) add(o *bucket) {
+	b.counts.add(o.counts)
+	for s, c := range o.latency {
+		b.latency[s] += c
+	}
 }
 
 // percentile returns the latency that the given share of successful operations did not exceed.

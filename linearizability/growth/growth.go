@@ -1,0 +1,92 @@
+// Package growth decides whether a measured quantity stays bounded, and draws its curves. The endurance runs of both harnesses use it.
+package growth
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+)
+
+// Point is a measurement.
+type Point struct {
+	At    float64 `json:"at"` // seconds since the start of the run
+	Value float64 `json:"value"`
+}
+
+// Curve is the series of measurements of a quantity at one place, such as a node.
+type Curve struct {
+	Name string `json:"name"`
+	// Exempt marks a curve that is drawn but not checked, such as that of a node which is restarted.
+	Exempt bool    `json:"exempt,omitempty"`
+	Points []Point `json:"points"`
+}
+
+// Quantity is something that must stay bounded. Its methods are not safe for concurrent use.
+type Quantity struct {
+	Name string `json:"name"` // with the unit
+	// Limit is the size of a buffer that may take longer than a run to fill. If it is set, the only rule is that no value exceeds it.
+	Limit float64 `json:"limit,omitempty"`
+	// Noise is the rise that does not count as growth, in addition to noiseShare.
+	Noise  float64  `json:"noise,omitempty"`
+	Curves []*Curve `json:"curves"`
+}
+
+const (
+	// MinPoints is the number of points that Check needs: three for each quarter.
+	MinPoints = 12
+	// noiseShare is the relative rise that does not count as growth. A leak that starts from nothing rises by 50 % or more.
+	noiseShare = 0.03
+)
+
+// Add appends a point to the curve with a name, and returns the curve.
+func (q *Quantity) Add(name string, at, value float64) *Curve {
+	i := slices.IndexFunc(q.Curves, func(c *Curve) bool { return c.Name == name })
+	if i < 0 {
+		i, q.Curves = len(q.Curves), append(q.Curves, &Curve{Name: name})
+	}
+	c := q.Curves[i]
+	c.Points = append(c.Points, Point{at, value})
+	return c
+}
+
+// Check returns an error for each curve that keeps growing, exceeds the limit, or is too short to tell.
+//
+// A curve keeps growing if its floor, the lowest value of a quarter, rises by more than the noise from the second quarter to the third, and again to the
+// fourth. The first quarter is for warming up. Floors ignore peaks and the teeth of a saw, and two rises are needed so that a single step passes.
+func (q *Quantity) Check() (err error) {
+	for _, c := range q.Curves {
+		if c.Exempt {
+			continue
+		}
+		if e := q.check(c.Points); e != nil {
+			err = errors.Join(err, fmt.Errorf("%s of %s %w", q.Name, c.Name, e))
+		}
+	}
+	return err
+}
+
+func (q *Quantity) check(points []Point) error {
+	n := len(points)
+	if n < MinPoints {
+		return fmt.Errorf("has %d measurements, want at least %d: run for longer", n, MinPoints)
+	}
+	if q.Limit > 0 {
+		if most := slices.Max(values(points)); most > q.Limit {
+			return fmt.Errorf("reached %.4g, above its limit of %.4g", most, q.Limit)
+		}
+		return nil
+	}
+	floor := func(quarter int) float64 { return slices.Min(values(points[(quarter-1)*n/4 : quarter*n/4])) }
+	rises := func(from, to float64) bool { return to > from*(1+noiseShare)+q.Noise }
+	if a, b, c := floor(2), floor(3), floor(4); rises(a, b) && rises(b, c) {
+		return fmt.Errorf("keeps growing: the floors of the last three quarters are %.4g, %.4g and %.4g", a, b, c)
+	}
+	return nil
+}
+
+func values(points []Point) (out []float64) {
+	for _, p := range points {
+		out = append(out, p.Value)
+	}
+	return out
+}

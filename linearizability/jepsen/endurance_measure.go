@@ -1,0 +1,184 @@
+package jepsen
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net/http"
+	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/cairndb/cairn/linearizability/growth"
+)
+
+const mib = 1 << 20
+
+// gauges are the quantities of an endurance run.
+type gauges struct {
+	resident, heap, goroutines, descriptors, series  growth.Quantity
+	tables, wal, segments, recorder, events, files   growth.Quantity
+	ranges, harness, median, tail, rate, machineLoad growth.Quantity
+}
+
+func newGauges() *gauges {
+	return &gauges{
+		resident:    growth.Quantity{Name: "resident memory, MiB", Noise: 8},
+		heap:        growth.Quantity{Name: "live Go heap, MiB", Noise: 1},
+		goroutines:  growth.Quantity{Name: "goroutines", Noise: 3},
+		descriptors: growth.Quantity{Name: "open files and sockets", Noise: 3},
+		series:      growth.Quantity{Name: "metric series", Noise: 3},
+		tables:      growth.Quantity{Name: "Pebble's tables, MiB", Noise: 1},
+		wal:         growth.Quantity{Name: "Pebble's WAL, MiB", Limit: 64},
+		segments:    growth.Quantity{Name: "log segments, MiB", Limit: 64},
+		recorder:    growth.Quantity{Name: "flight recorder, MiB", Limit: 80},
+		events:      growth.Quantity{Name: "events and audit, MiB", Limit: 32},
+		files:       growth.Quantity{Name: "files in the store", Noise: 5},
+		ranges:      growth.Quantity{Name: "ranges and shards", Noise: 5},
+		harness:     growth.Quantity{Name: "heap of the harness, MiB", Noise: 8},
+		median:      growth.Quantity{Name: "p50 between faults, ms", Noise: 1},
+		tail:        growth.Quantity{Name: "p99 between faults, ms", Noise: 20},
+		rate:        growth.Quantity{Name: "requests per second"},
+		machineLoad: growth.Quantity{Name: "load average of the machine"},
+	}
+}
+
+func (g *gauges) all() []*growth.Quantity {
+	return []*growth.Quantity{
+		&g.resident, &g.heap, &g.goroutines, &g.descriptors, &g.tables, &g.wal, &g.segments, &g.files,
+		&g.recorder, &g.events, &g.series, &g.ranges, &g.median, &g.tail, &g.machineLoad, &g.rate, &g.harness,
+	}
+}
+
+// noteLatency records the latency of a stage's clients between its faults.
+func (g *gauges) noteLatency(at float64, b *bucket) {
+	g.median.Add("clients", at, float64(b.percentile(0.5))/float64(time.Millisecond))
+	g.tail.Add("clients", at, float64(b.percentile(0.99))/float64(time.Millisecond))
+}
+
+// measure measures the nodes and the harness between two stages, when no client is connected.
+func (r *run) measure(ctx context.Context) error {
+	g, at := r.gauges, r.now()
+	for _, n := range r.cluster.Nodes {
+		if err := eventually(ctx, func(ctx context.Context) error { return r.measureNode(ctx, n, at) }); err != nil {
+			return fmt.Errorf("measuring %s: %w", n.Name, err)
+		}
+	}
+	all, err := r.waitCovered(ctx)
+	if err != nil {
+		return err
+	}
+	g.ranges.Add("the cluster", at, float64(len(all)))
+	g.rate.Add("clients", at, r.report.Stages[len(r.report.Stages)-1].QuietRate).Exempt = true
+	var mem runtime.MemStats
+	runtime.GC()
+	runtime.ReadMemStats(&mem)
+	g.harness.Add("the harness", at, float64(mem.HeapAlloc)/mib)
+	var load float64
+	raw, err := os.ReadFile("/proc/loadavg")
+	if err == nil {
+		_, err = fmt.Sscan(string(raw), &load)
+	}
+	g.machineLoad.Add("the machine", at, load).Exempt = true
+	return errors.Join(err, r.report.writeCurves(r.Dir))
+}
+
+// measureNode adds a point to each curve of a node, or to none. It keeps the latest profiles of a survivor, which show what has leaked.
+func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
+	for _, profile := range []string{"goroutine", "heap"} {
+		raw, err := get(ctx, n.pprof+"/debug/pprof/"+profile+"?gc=1") // after the collection, the heap has only live objects
+		if err == nil && n.Index < survivors {
+			err = os.WriteFile(filepath.Join(r.Dir, n.Name+"-"+profile+".pprof"), raw, 0o644)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	text, err := get(ctx, n.ClientAddr+"/metrics")
+	if err != nil {
+		return err
+	}
+	g, metrics := r.gauges, parseMetrics(string(text))
+	if started := metrics["process_start_time_seconds"]; n.Index < survivors && started > float64(r.start.Unix()+1) {
+		r.report.fail(-1, "endurance", "%s was restarted, which hides its leaks", n.Name)
+	}
+	values, err := g.diskUsage(n.args[slices.Index(n.args, "--store")+1])
+	if err != nil {
+		return err
+	}
+	values[&g.resident], values[&g.heap] = metrics["process_resident_memory_bytes"]/mib, metrics["go_memstats_heap_alloc_bytes"]/mib
+	values[&g.goroutines], values[&g.descriptors], values[&g.series] = metrics["go_goroutines"], metrics["process_open_fds"], float64(len(metrics))
+	for q, v := range values {
+		q.Add(n.Name, at, v).Exempt = n.Index >= survivors
+	}
+	return nil
+}
+
+// diskUsage measures the files of a store. Those of no other kind count as tables, so that none can grow unnoticed.
+func (g *gauges) diskUsage(store string) (map[*growth.Quantity]float64, error) {
+	usage := map[*growth.Quantity]float64{&g.tables: 0, &g.wal: 0, &g.segments: 0, &g.recorder: 0, &g.events: 0}
+	return usage, filepath.WalkDir(store, func(_ string, d fs.DirEntry, err error) error {
+		if err != nil || d.IsDir() {
+			return err
+		}
+		info, err := d.Info()
+		if err != nil {
+			return err
+		}
+		q := &g.tables
+		switch name := d.Name(); {
+		case strings.HasSuffix(name, ".log"):
+			q = &g.wal
+		case strings.HasSuffix(name, ".seg"):
+			q = &g.segments
+		case strings.HasPrefix(name, "passes"), strings.HasPrefix(name, "console"):
+			q = &g.recorder
+		case strings.HasPrefix(name, "events"):
+			q = &g.events
+		}
+		usage[q] += float64(info.Size()) / mib
+		usage[&g.files]++
+		return nil
+	})
+}
+
+// parseMetrics returns the value of each series in Prometheus's text format.
+func parseMetrics(text string) map[string]float64 {
+	out := make(map[string]float64)
+	for line := range strings.Lines(text) {
+		if i := strings.LastIndexByte(line, ' '); i > 0 && line[0] != '#' {
+			out[line[:i]], _ = strconv.ParseFloat(strings.TrimSpace(line[i:]), 64) // the node's library wrote it
+		}
+	}
+	return out
+}
+
+// get returns the body at a URL without its scheme. It leaves no connection open, which would count as the node's.
+func get(ctx context.Context, url string) ([]byte, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+url, nil)
+	if err != nil {
+		return nil, err
+	}
+	resp, err := (&http.Transport{DisableKeepAlives: true}).RoundTrip(req)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = resp.Body.Close() }() // it was only read
+	if resp.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("%s: %s", url, resp.Status)
+	}
+	return io.ReadAll(resp.Body)
+}
+
+// writeCurves draws the quantities of an endurance run.
+func (r *Report) writeCurves(dir string) error {
+	caption := fmt.Sprintf("%d nodes, %d workloads, %d stages. Blue: checked; of the nodes, the %d that are never restarted. Gray: not checked.",
+		r.Nodes, len(r.Workloads), len(r.Stages), survivors)
+	return os.WriteFile(filepath.Join(dir, curvesFile), growth.SVG(caption, r.Growth), 0o644)
+}
