@@ -1,5 +1,6 @@
-// Package retention implements etcd's automatic compaction, with its modes and intervals, for ranges with revisions of their own. It is stepped: the state of the ranges that a node
-// leads goes in, the compactions that are due come out. Past revisions are remembered in memory, as in etcd, so a new leader keeps the history for another whole period.
+// Package retention implements etcd's automatic compaction, with its modes and intervals, for ranges with revisions of their own. It is stepped: the state of a node's ranges
+// goes in, the compactions that are due come out. As in etcd, every replica remembers past revisions in memory, so a node that has just started or received its
+// replica keeps the history for another whole period.
 package retention
 
 import (
@@ -63,10 +64,11 @@ func Parse(mode, retention string) (Policy, error) {
 	return p, nil
 }
 
-// Range is the state of a range that this node leads.
+// Range is the state of a range on this node.
 type Range struct {
 	ID                  base.RangeID
 	Timed               bool // revisions are microseconds since the cluster was created
+	Follower            bool // another node leads it, so nothing is due
 	Converted           bool // only the newer revisions are, so the older ones do not tell their age
 	Revision, Compacted base.Revision
 }
@@ -122,9 +124,9 @@ func (k *Keeper) Interval() time.Duration {
 func (k *Keeper) between() time.Duration { return min(k.policy.Period, time.Hour) }
 
 // Step returns the compactions that are due. micros is the time since the cluster was created. One that is not carried out, or fails, is returned again by the next step.
-func (k *Keeper) Step(now base.Instant, micros int64, led []Range) (due []Decision) {
-	for i := range led {
-		r := &led[i]
+func (k *Keeper) Step(now base.Instant, micros int64, ranges []Range) (due []Decision) {
+	for i := range ranges {
+		r := &ranges[i]
 		rev := base.Revision(0)
 		switch {
 		case r.Timed && k.policy.Mode == Periodic:
@@ -135,13 +137,13 @@ func (k *Keeper) Step(now base.Instant, micros int64, led []Range) (due []Decisi
 		default:
 			rev = r.Revision - base.Revision(k.policy.Revisions)
 		}
-		if rev > 0 && rev > r.Compacted {
+		if rev > 0 && rev > r.Compacted && !r.Follower {
 			due = append(due, Decision{r.ID, rev})
 		}
 	}
 	for id, s := range k.ranges {
 		if !s.visited {
-			delete(k.ranges, id) // another node leads it, or it is gone
+			delete(k.ranges, id) // it is no longer listed
 		}
 		s.visited = false
 	}

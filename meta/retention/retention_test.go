@@ -108,13 +108,13 @@ func TestFailedCompactionIsRepeated(t *testing.T) {
 	}
 }
 
-// TestNewLeaderKeepsWholePeriod: a new leader knows no earlier revisions, so it compacts nothing for a whole period.
-func TestNewLeaderKeepsWholePeriod(t *testing.T) {
+// TestNewReplicaKeepsWholePeriod: a new replica knows no earlier revisions, so it compacts nothing for a whole period.
+func TestNewReplicaKeepsWholePeriod(t *testing.T) {
 	n := newNode(t, Policy{Mode: Periodic, Period: 10 * time.Second})
 	for range 10 {
 		n.look()
 	}
-	n.k.Step(n.now, 0, nil) // it leads no range
+	n.k.Step(n.now, 0, nil) // it has no replica
 	for i := range 10 {
 		if rev := n.look(); rev != 0 {
 			t.Fatalf("compacted at revision %d after %d steps, want nothing yet", rev, i)

@@ -123,15 +123,17 @@ func (r *Retention) run(h history) {
 		case <-r.ctx.Done():
 			return
 		}
-		r.compactAll(h.keeper.Step(r.cfg.Store.Now(), r.cfg.Router.SinceCreation(), r.leading(h.includes)))
+		r.compactAll(h.keeper.Step(r.cfg.Store.Now(), r.cfg.Router.SinceCreation(), r.ranges(h.includes)))
 	}
 }
 
-// leading returns the ranges that this node leads in the selected keyspaces.
-func (r *Retention) leading(of func(base.KeyspaceID) bool) (out []retention.Range) {
+// ranges returns the ranges of the selected keyspaces that this node leads. It adds its other replicas of single keyspaces, whose revisions do not tell their
+// age: if only leaders remembered them, nothing would be compacted while the leader changes once per period.
+func (r *Retention) ranges(of func(base.KeyspaceID) bool) (out []retention.Range) {
 	for _, id := range r.cfg.Store.Ranges() {
 		st, ok := r.cfg.Store.State(id)
-		if !ok || st.LeaderNode != r.cfg.Node {
+		follower := st.LeaderNode != r.cfg.Node
+		if !ok || follower && !base.KeyspaceID(st.Descriptor.GetKeyspaceId()).Single() {
 			continue
 		}
 		v := r.cfg.Store.View(id)
@@ -141,7 +143,8 @@ func (r *Retention) leading(of func(base.KeyspaceID) bool) (out []retention.Rang
 		ks := base.KeyspaceID(v.Descriptor.KeyspaceId)
 		if of(ks) && !ks.Managed() {
 			out = append(out, retention.Range{
-				ID: id, Timed: !ks.Single(), Converted: desc.Converted(v.Descriptor), Revision: v.Counters.Revision, Compacted: v.Counters.Compacted,
+				ID: id, Follower: follower, Timed: !ks.Single(), Converted: desc.Converted(v.Descriptor),
+				Revision: v.Counters.Revision, Compacted: v.Counters.Compacted,
 			})
 		}
 	}

@@ -44,7 +44,7 @@ func (w *retentionWorld) Ranges() []base.RangeID {
 func (w *retentionWorld) State(id base.RangeID) (raftgroup.StateChange, bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return raftgroup.StateChange{LeaderNode: w.lead[id]}, w.views[id] != nil
+	return raftgroup.StateChange{LeaderNode: w.lead[id], Descriptor: w.views[id].Descriptor}, true
 }
 
 func (w *retentionWorld) View(id base.RangeID) *apply.View {
@@ -113,6 +113,27 @@ func newRetentionWorld(t *testing.T) *retentionWorld {
 	}
 	w.lead[101] = 2
 	return w
+}
+
+// A single keyspace is compacted although no node leads it for a whole period.
+func TestRetentionOutlastsLeaderChanges(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newRetentionWorld(t)
+		w.lead[base.RangeDefault], w.lead[100] = 2, 2
+		r, err := NewRetention(RetentionConfig{
+			Policy: retention.Policy{Mode: retention.Periodic, Period: 10 * time.Second}, Node: 1, Store: w, Router: w,
+		})
+		must(t, err)
+		r.Start()
+		defer r.Stop()
+		pass(15500 * time.Millisecond)
+		w.expectCompactions("as a follower")
+		w.mu.Lock()
+		w.lead[base.RangeDefault] = 1
+		w.mu.Unlock()
+		pass(time.Second)
+		w.expectCompactions("as the new leader", "r4 at 42")
+	})
 }
 
 // Only ranges of clients' keyspaces that this node leads are compacted. A failed compaction is tried again.
