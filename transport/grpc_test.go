@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log/slog"
 	"net"
+	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -311,5 +312,42 @@ func TestSendDoesNotWaitForPeerAddress(t *testing.T) {
 		}
 	case <-time.After(5 * time.Second):
 		t.Error("Send waits for PeerAddress")
+	}
+}
+
+// arrivals is a handler that signals each frame, and keeps none.
+type arrivals struct {
+	*transporttest.Recorder
+	arrived chan struct{}
+}
+
+func (a arrivals) HandleFrame(base.NodeID, transport.Class, []byte) { a.arrived <- struct{}{} }
+
+// By default, gRPC keeps 256 KiB of a stream's messages for a retry until it gets a response. With small frames, that is several MiB for each stream.
+func TestSentFramesAreNotKept(t *testing.T) {
+	const batches, perBatch = 50, 100
+	book, h := &addresses{m: map[base.NodeID]string{}}, arrivals{transporttest.NewRecorder(), make(chan struct{}, perBatch)}
+	sender := start(t, book, 1, 1, transporttest.NewRecorder())
+	start(t, book, 2, 1, h)
+	objectsAfter := func(batches int) int {
+		for range batches {
+			for range perBatch {
+				if err := sender.t.Send(2, transport.Support, []byte{1}); err != nil {
+					t.Fatal(err)
+				}
+			}
+			for range perBatch {
+				<-h.arrived
+			}
+		}
+		var m runtime.MemStats
+		runtime.GC()
+		runtime.GC() // empties the pools
+		runtime.ReadMemStats(&m)
+		return int(m.HeapObjects)
+	}
+	before := objectsAfter(1)
+	if kept := objectsAfter(batches) - before; kept >= batches*perBatch {
+		t.Errorf("%d frames left %d objects on the heap", batches*perBatch, kept)
 	}
 }

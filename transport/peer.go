@@ -147,7 +147,7 @@ func (p *peer) connectAndSend(q *queue) error {
 	defer conn.Close()
 	ctx, cancel := context.WithCancel(p.t.ctx)
 	defer cancel()
-	s, err := transportpb.NewTransportClient(conn).Frames(ctx)
+	s, err := transportpb.NewTransportClient(conn).Frames(ctx, grpc.MaxRetryRPCBufferSize(0)) // otherwise gRPC keeps sent frames until a response arrives
 	if err != nil {
 		return err
 	}
