@@ -26,7 +26,7 @@ var layers = []struct {
 	{layer: 3, packages: []string{"shard/agent"}, sees: []string{"api", "shard", "internal"}},
 	{layer: 3, packages: []string{"node/tracing"}},
 	{layer: 3, packages: []string{"client"}, sees: []string{"internal", "api", "meta/route", "shard"}},
-	{layer: 3, packages: []string{"linearizability"}, sees: []string{"internal", "api"}},
+	{layer: 3, packages: []string{"linearizability", "linearizability/growth"}, sees: []string{"internal", "api"}},
 	{layer: 3, packages: []string{"node/recorder"}},
 	{layer: 4, packages: []string{"examples/shardkv"}, sees: []string{"api", "client", "shard"}},
 	{layer: 4, packages: []string{"agents/postgres"}, sees: []string{"shard"}},

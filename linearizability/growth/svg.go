@@ -11,7 +11,7 @@ import (
 
 // Dimensions of the picture, in units of its viewBox.
 const (
-	columns                 = 4
+	columns                 = 3
 	cellWidth, cellHeight   = 240, 124
 	plotLeft, plotTop       = 40, 24
 	plotWidth, plotHeight   = 188, 76

@@ -133,7 +133,7 @@ func (c *client) run(ctx context.Context, stop <-chan struct{}) {
 			if c.work.usesLeases {
 				idle = pauseLease
 			}
-			pause(ctx, stop, max(idle, c.load.pause))
+			pause(ctx, stop, max(idle, c.load.pause/10))
 			continue
 		}
 		start := time.Now()

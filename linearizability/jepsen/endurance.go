@@ -33,7 +33,7 @@ const (
 	profilePort     = "7600"
 )
 
-// addEnduranceFlags makes all nodes compact their history and serve profiles.
+// addEnduranceFlags makes all nodes compact their history, serve profiles, and keep their leaderships on a busy machine.
 func (c *Cluster) addEnduranceFlags() error {
 	addresses, err := c.otherAddresses(profilePort)
 	if err != nil {
@@ -41,7 +41,8 @@ func (c *Cluster) addEnduranceFlags() error {
 	}
 	for i, n := range c.allNodes() {
 		n.pprof = addresses[i]
-		n.args = append(n.args, "--pprof", n.pprof, "--auto-compaction-retention", enduranceHistory.String())
+		n.args = append(n.args, "--pprof", n.pprof, "--auto-compaction-retention", enduranceHistory.String(),
+			"--support-interval", "250ms", "--support-duration", "1s")
 	}
 	return nil
 }
@@ -80,7 +81,7 @@ func planEndurance(nemeses []Nemesis, length time.Duration, seed uint64) (stages
 			s = draw(r, nemeses[i%len(nemeses):][:1], enduranceStage)
 		}
 		s.Number = i
-		s.Rounds = slices.Insert(s.Rounds, 0, round{Quiet: time.Second, Nemeses: rangeNemeses()[:1], Hold: enduranceSplits})
+		s.Rounds = slices.Insert(s.Rounds, 0, round{Quiet: time.Second, Nemeses: rangeNemeses()[:1], Hold: enduranceSplits, Prelude: true})
 		stages = append(stages, s)
 	}
 	return stages

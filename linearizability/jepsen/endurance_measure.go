@@ -25,12 +25,15 @@ type gauges struct {
 	resident, heap, goroutines, descriptors, series  growth.Quantity
 	tables, wal, segments, recorder, events, files   growth.Quantity
 	ranges, harness, median, tail, rate, machineLoad growth.Quantity
+	cpu                                              growth.Quantity
+
+	cpuSeconds [survivors]float64 // at the previous measurement
 }
 
 func newGauges() *gauges {
 	return &gauges{
 		resident:    growth.Quantity{Name: "resident memory, MiB", Noise: 8},
-		heap:        growth.Quantity{Name: "live Go heap, MiB", Noise: 1},
+		heap:        growth.Quantity{Name: "live heap without Pebble, MiB", Noise: 1},
 		goroutines:  growth.Quantity{Name: "goroutines", Noise: 3},
 		descriptors: growth.Quantity{Name: "open files and sockets", Noise: 3},
 		series:      growth.Quantity{Name: "metric series", Noise: 3},
@@ -44,6 +47,7 @@ func newGauges() *gauges {
 		harness:     growth.Quantity{Name: "heap of the harness, MiB", Noise: 8},
 		median:      growth.Quantity{Name: "p50 between faults, ms", Noise: 1},
 		tail:        growth.Quantity{Name: "p99 between faults, ms", Noise: 20},
+		cpu:         growth.Quantity{Name: "CPU per request, ms", Noise: 0.1},
 		rate:        growth.Quantity{Name: "requests per second"},
 		machineLoad: growth.Quantity{Name: "load average of the machine"},
 	}
@@ -51,8 +55,8 @@ func newGauges() *gauges {
 
 func (g *gauges) all() []*growth.Quantity {
 	return []*growth.Quantity{
-		&g.resident, &g.heap, &g.goroutines, &g.descriptors, &g.tables, &g.wal, &g.segments, &g.files,
-		&g.recorder, &g.events, &g.series, &g.ranges, &g.median, &g.tail, &g.machineLoad, &g.rate, &g.harness,
+		&g.resident, &g.heap, &g.goroutines, &g.descriptors, &g.series, &g.files, &g.tables, &g.wal, &g.segments,
+		&g.recorder, &g.events, &g.ranges, &g.median, &g.tail, &g.machineLoad, &g.cpu, &g.rate, &g.harness,
 	}
 }
 
@@ -112,8 +116,13 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 	if err != nil {
 		return err
 	}
-	values[&g.resident], values[&g.heap] = metrics["process_resident_memory_bytes"]/mib, metrics["go_memstats_heap_alloc_bytes"]/mib
+	caches := metrics["cairn_store_memtable_bytes"] + metrics["cairn_store_block_cache_bytes"] // they have limits, but may take hours to fill
+	values[&g.resident], values[&g.heap] = metrics["process_resident_memory_bytes"]/mib, (metrics["go_memstats_heap_alloc_bytes"]-caches)/mib
 	values[&g.goroutines], values[&g.descriptors], values[&g.series] = metrics["go_goroutines"], metrics["process_open_fds"], float64(len(metrics))
+	if used := metrics["process_cpu_seconds_total"]; n.Index < survivors { // unlike latency, it hardly depends on other programs
+		values[&g.cpu] = 1000 * (used - g.cpuSeconds[n.Index]) / float64(max(1, r.report.Stages[len(r.report.Stages)-1].Checked))
+		g.cpuSeconds[n.Index] = used
+	}
 	for q, v := range values {
 		q.Add(n.Name, at, v).Exempt = n.Index >= survivors
 	}

@@ -71,6 +71,7 @@ func Run(ctx context.Context, c *Cluster, o Options) (*Report, error) {
 		return nil, fmt.Errorf("%d clients for %d workloads: need at least one client per workload", o.Clients, len(o.Workloads))
 	}
 	if c.endurance {
+		o.Skipped = slices.DeleteFunc(o.Skipped, func(s Skip) bool { return enduranceNemeses([]Nemesis{{Name: s.Nemesis}}) == nil })
 		return newRun(c, o).runStages(ctx, planEndurance(o.Nemeses, o.Length, o.Seed))
 	}
 	stages, skipped := plan(o.Nemeses, o.Length, o.Mix, o.Seed)

@@ -42,6 +42,13 @@ func (l *clientPool) final(limit context.Context) error {
 	for n, w := range l.workloads {
 		c := l.caller(n, w.keyspace)
 		defer c.close()
+		if w.observer { // its last view may list a node that has left
+			op, err := c.until(limit, w.w.Final()[0], false)
+			if err != nil {
+				return fmt.Errorf("final view of %s: %w", w.name, err)
+			}
+			w.ended(op)
+		}
 		for i, req := range w.w.Final() {
 			if _, err := c.until(limit, req, true); err != nil {
 				return fmt.Errorf("final read of %s: %w", w.name, err)

@@ -218,7 +218,7 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 	r.report.Bands = append(r.report.Bands, active...)
 	out.Healed = r.now()
 	p.fault = append(p.fault, interval{from, time.Since(r.start)})
-	if failed == nil {
+	if failed == nil && !rd.Prelude {
 		failed = r.recover(ctx, l)
 	}
 	out.Recovered = r.now()

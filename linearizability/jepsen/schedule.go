@@ -25,6 +25,7 @@ type round struct {
 	Quiet   time.Duration
 	Nemeses []Nemesis
 	Hold    time.Duration
+	Prelude bool // it only prepares the next round, so the recovery is not awaited
 }
 
 // Limits of a stage. The shortest leaves time for elections and timeouts. The longest keeps histories small.

@@ -28,6 +28,7 @@ type rollouts struct {
 	flaws    map[string]flaw  // by version
 	canaries map[string]*node // the first node that tried a version
 	last     *rollout.State
+	spared   int // number of nodes, from the first, that are never restarted
 }
 
 // flaw is what is wrong with a version.
@@ -113,9 +114,12 @@ func (r *rollouts) start() {
 	id := uint64(len(r.w.sys.ops) + 1)
 	asked := &metapb.Rollout{Policy: &metapb.RolloutPolicy{BakeMillis: 3000, DeadlineMillis: 20_000}}
 	for _, n := range r.state().Members() { // half of the nodes, to keep runs short; rollouts of settings have no scope
-		if r.rand.Int63n(2) == 0 {
+		if r.rand.Int63n(2) == 0 && int(n.NodeId) > r.spared {
 			asked.Scope = append(asked.Scope, n.NodeId)
 		}
+	}
+	if r.spared > 0 && len(asked.Scope) == 0 { // it would mean all nodes
+		return
 	}
 	switch bad := flaw(max(0, r.rand.Int63n(8)-4)); r.rand.Int63n(3) {
 	case 0:

@@ -23,7 +23,7 @@ const observerIdleTurns = 4
 // clusterView is the newest response about nodes and ranges. Nodes are sorted by id.
 type clusterView struct {
 	nodes  []*metapb.NodeRecord
-	ranges []*clusterpb.IndexedRange // only of keyspaces for clients
+	ranges []*clusterpb.IndexedRange // only of keyspaces for clients, without shards
 }
 
 func (k *clusterView) update(op *linearizability.Op) {
@@ -40,7 +40,7 @@ func (k *clusterView) update(op *linearizability.Op) {
 	case *clusterpb.ListRangesResponse:
 		k.ranges = k.ranges[:0:0]
 		for _, r := range resp.Ranges {
-			if base.KeyspaceID(r.Descriptor_.GetKeyspaceId()) >= base.KeyspaceDefault {
+			if ks := base.KeyspaceID(r.Descriptor_.GetKeyspaceId()); ks >= base.KeyspaceDefault && !ks.Managed() {
 				k.ranges = append(k.ranges, r)
 			}
 		}

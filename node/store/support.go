@@ -291,6 +291,7 @@ func (p *supports) onDescriptorChange(before, after *metapb.RangeDescriptor) {
 		}
 		if p.sharedReplicas[n]--; p.sharedReplicas[n] == 0 {
 			delete(p.sharedReplicas, n)
+			delete(p.roundTrips, n)
 		}
 	}
 	if added || len(p.sharedReplicas) != known {

@@ -1,0 +1,273 @@
+package sim
+
+import (
+	"flag"
+	"fmt"
+	"maps"
+	"os"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/kv/keys"
+	"github.com/cairndb/cairn/linearizability/growth"
+	"github.com/cairndb/cairn/meta/rollout"
+)
+
+var (
+	enduranceDays = flag.Int("days", growth.MinPoints, "simulated days of TestEndurance")
+	enduranceSeed = flag.Uint64("days-seed", 1, "seed of TestEndurance")
+	enduranceSVG  = flag.String("curves", "", "file for the curves of TestEndurance")
+)
+
+const (
+	// workingDay is the part of a day that is simulated, apart from the recovery. The rest is skipped, as if all machines were suspended.
+	workingDay = 10 * time.Second
+	// survivors is the number of nodes that are never restarted or removed. They are the first ones. Two more are members at a time.
+	survivors = 3
+)
+
+// TestEndurance repeats a day of churn, and checks that no kind of key on disk, and no map or slice in memory, keeps growing. See docs/endurance.md.
+func TestEndurance(t *testing.T) {
+	days := *enduranceDays
+	w := newWorld(&Plan{
+		Version: PlanVersion, Seed: *enduranceSeed, Nodes: survivors + 2 + days/2, Spare: days / 2, Allocator: true, Rollouts: true,
+		Ranges: 4, Workload: []string{"txn", "cross-bank", "cross-lock", "cross-watch"}, Clients: 2, Think: time.Second, LogKeep: 20, SegmentBytes: 8192,
+		Network: NetworkPlan{Delay: time.Millisecond, Jitter: time.Millisecond}, Disk: DiskPlan{Sync: time.Millisecond, Apply: time.Millisecond},
+	}, nil)
+	w.rollouts.spared = len(w.nodes)
+	defer w.close()
+	for _, n := range w.nodes {
+		n.start()
+	}
+	if w.await("elect the first leaders", firstLimit, w.allLed) && w.setup() {
+		w.sys.stepOperations()
+		w.rollouts.operate()
+	}
+	var sizes []map[string]float64
+	var simulated time.Duration
+	for r := w.stream("days"); len(sizes) < days && w.result.Passed(); {
+		w.workDay(len(sizes), r)
+		simulated += w.now % (24 * time.Hour)
+		sizes = append(sizes, w.sizes())
+		w.now = time.Duration(len(sizes)) * 24 * time.Hour
+		w.await("wake up", recoverLimit, w.converged)
+	}
+	w.recover()
+	w.check()
+	for _, v := range w.result.Violations {
+		t.Fatalf("day %d: %s: %s", len(sizes), v.Checker, v.What)
+	}
+	t.Logf("%s simulated, %d successful requests", simulated.Round(time.Second), w.result.OK)
+	for _, what := range []string{"ranges merged", "replica changes", "nodes left", "leases expired", "planned restarts", "elections"} {
+		if t.Logf("%s: %d", what, w.result.Seen[what]); w.result.Seen[what] == 0 {
+			t.Errorf("got no %s", what)
+		}
+	}
+	w.checkSizes(t, sizes)
+}
+
+// workDay runs clients and faults, and waits until the cluster is at rest, with a single range in each keyspace.
+func (w *world) workDay(day int, r *base.Rand) {
+	w.clientsStopped, w.opsLeft = false, 1000
+	for _, rg := range w.ranges {
+		for _, c := range rg.clients {
+			c.ended = false
+			c.next()
+		}
+		if day == 0 {
+			w.addClients(rg)
+		}
+	}
+	if w.rollouts.spared = len(w.nodes); day%3 == 2 { // rollouts take longer than all the rest
+		w.rollouts.spared = survivors
+	}
+	older, newer := survivors+day/2, survivors+day/2+1
+	w.plan.Faults = []Fault{{Kind: "kill", Node: newer, At: between(r, 0, workingDay), For: 2 * time.Second}}
+	if day%2 == 1 {
+		w.plan.Faults = append(w.plan.Faults, Fault{Kind: "node-in"}, Fault{Kind: "decommission", Node: older, At: workingDay / 2})
+	}
+	for _, kind := range []FaultKind{"split", "split", "split", "split", "split-txn", "split-txn", "relocate", "relocate", "merge", "pause"} {
+		f := Fault{Kind: kind, At: between(r, 0, workingDay/2), For: time.Second, Node: int(r.Int63n(survivors))}
+		drawSplit(r, w.plan, &f)
+		w.plan.Faults = append(w.plan.Faults, f)
+	}
+	faults := newInjector(w)
+	faults.schedule()
+	w.until(w.now+workingDay, func() bool { return false })
+	w.clientsStopped = true
+	w.await("end the rollouts", rolloutLimit, func() bool { return w.clientsIdle() && w.rollouts.whyNotEnded() == "" })
+	for tries := 0; tries < 300 && faults.merge(&Fault{Range: tries}); tries++ {
+		w.until(w.now+time.Second, func() bool { return false })
+	}
+	faults.heal()
+	w.await("come to rest", w.recoveryLimit(), func() bool { return w.converged() && w.noClientLeases() })
+}
+
+// sizes returns the number of keys of each kind, and of elements in each field of the product's types, summed over the survivors.
+func (w *world) sizes() map[string]float64 {
+	sizes := make(map[string]float64)
+	index := &pb.RangeResponse{}
+	if l := w.leader(w.meta); l == nil || l.process.store.Read(w.meta.id, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}, index) != nil {
+		w.violate("index", "cannot read the index")
+	}
+	sizes["index entries"] = float64(index.Count)
+	for _, n := range w.nodes[:survivors] {
+		n.process.store.Loads(0) // a node does that every few seconds
+		it, err := n.process.eng.NewIter(engine.IterOptions{Lower: []byte{0}, Upper: []byte{0xff}})
+		if err != nil {
+			w.violate("no fatal error", "%s: %v", n.id, err)
+			continue
+		}
+		for ok := it.First(); ok; ok = it.NextPrefix() {
+			if _, isData := keys.DataRevision(it.Key()); !isData { // the workloads keep adding keys, and nothing compacts the index here
+				sizes["disk: "+kindOfKey(it.Key())]++
+			}
+		}
+		_ = it.Close() // an engine in memory cannot fail
+		(&sizeWalk{sizes, make(map[visit]bool)}).walk(reflect.ValueOf(n.process), "")
+	}
+	return sizes
+}
+
+// kindOfKey returns the name of an engine key without its variable parts, such as raft/tombstone.
+func kindOfKey(key []byte) string {
+	parts := strings.Split(keys.Pretty(key), "/")
+	if parts[1] == "store" {
+		return "store/" + parts[2]
+	}
+	return parts[1] + "/" + parts[3]
+}
+
+// sizeWalk counts the elements of all maps and slices that a value reaches, by the field that holds them.
+type sizeWalk struct {
+	sizes map[string]float64
+	seen  map[visit]bool
+}
+
+type visit struct {
+	at uintptr
+	of reflect.Type
+}
+
+// walk visits a value in a field. The field is "" if it is the simulator's.
+func (s *sizeWalk) walk(v reflect.Value, field string) {
+	switch v.Kind() {
+	case reflect.Pointer, reflect.Map:
+		at := visit{v.Pointer(), v.Type()}
+		if v.IsNil() || s.seen[at] {
+			return
+		}
+		if s.seen[at] = true; v.Kind() == reflect.Pointer {
+			s.walk(v.Elem(), field)
+			return
+		}
+		s.count(field, v.Len())
+		for it := v.MapRange(); it.Next(); {
+			s.walk(it.Value(), field)
+		}
+	case reflect.Interface:
+		s.walk(v.Elem(), field)
+	case reflect.Slice, reflect.Array:
+		if v.Type().Elem().Kind() != reflect.Uint8 {
+			s.count(field, v.Len())
+			for i := range v.Len() {
+				s.walk(v.Index(i), field)
+			}
+		}
+	case reflect.Struct:
+		s.walkStruct(v, field)
+	}
+}
+
+func (s *sizeWalk) walkStruct(v reflect.Value, field string) {
+	t := v.Type()
+	switch path := t.PkgPath(); {
+	case t == reflect.TypeFor[world](), t == reflect.TypeFor[node](), t == reflect.TypeFor[faultyEngine](), t == reflect.TypeFor[engine.Mem]():
+		return // the surroundings of the process
+	case strings.HasSuffix(path, "/versioncache"), t.String() == "raftgroup.recent":
+		return // caches with a limit in bytes, which these workloads do not reach
+	case t == reflect.TypeFor[rollout.State]():
+		return // a copy of the simulator's systemTable
+	case strings.Contains(path, "/cairn/api/"), strings.Contains(path, "etcd/api"), strings.Contains(path, "protobuf"):
+		return // a message counts as one element
+	case path == "sync/atomic" && strings.HasPrefix(t.Name(), "Pointer["):
+		s.walk(reflect.NewAt(t.Field(0).Type.Elem().Elem(), v.FieldByName("v").UnsafePointer()), field)
+		return
+	}
+	for i := range t.NumField() {
+		switch path := t.PkgPath(); {
+		case strings.Contains(path, "/linearizability"):
+			field = ""
+		case strings.Contains(path, "/cairn/"):
+			name, _, _ := strings.Cut(t.String(), "[")
+			field = name + "." + t.Field(i).Name
+		}
+		s.walk(v.Field(i), field)
+	}
+}
+
+func (s *sizeWalk) count(field string, n int) {
+	if field != "" {
+		s.sizes["memory: "+field] += float64(n)
+	}
+}
+
+// perNode are prefixes of the sizes that include a little of each node that was ever a member.
+var perNode = []string{
+	"disk: store/seen", "memory: store.Witness.seen", "memory: support.Supporter.", "memory: raftgroup.Loop.promises", "memory: liveness.",
+	"memory: scheduler.Scheduler.nodes", "memory: allocator.",
+}
+
+// quantityOf returns the quantity that a size counts toward, without curves. Sizes that are known to grow have a limit, which follows the churn if they do.
+func (w *world) quantityOf(name string) growth.Quantity {
+	switch {
+	case name == "disk: raft/tombstone", name == "disk: raft/discarded": // one of each for a range that a store has ever had
+		return growth.Quantity{Name: name, Limit: float64(survivors * (len(w.ranges) + len(w.merged)))}
+	case slices.ContainsFunc(perNode, func(prefix string) bool { return strings.HasPrefix(name, prefix) }):
+		return growth.Quantity{Name: name, Limit: float64(500 + 10*len(w.nodes))}
+	}
+	return growth.Quantity{Name: name}
+}
+
+// checkSizes checks each size, and draws some.
+func (w *world) checkSizes(t *testing.T, days []map[string]float64) {
+	highest := make(map[string]float64)
+	for _, day := range days {
+		for name, size := range day {
+			highest[name] = max(highest[name], size)
+		}
+	}
+	all := make(map[string]*growth.Quantity)
+	for _, name := range slices.Sorted(maps.Keys(highest)) {
+		q := w.quantityOf(name)
+		q.Noise = 3 + highest[name]/8 // most sizes vary with the replicas that the survivors hold; a steady leak rises by a quarter
+		for i, day := range days {
+			q.Add("the survivors", float64(i+1)*24*3600, day[name])
+		}
+		if all[name] = &q; q.Check() != nil {
+			t.Errorf("%v: %v", q.Check(), q.Curves[0].Points)
+		}
+	}
+	t.Logf("%d sizes checked", len(all))
+	if *enduranceSVG == "" {
+		return
+	}
+	var drawn []*growth.Quantity
+	for _, name := range []string{
+		"index entries", "disk: range/descriptor", "disk: raft/tombstone", "disk: store/seen",
+		"memory: store.tail.records", "memory: segments.Log.files", "memory: route.Cache.byID", "memory: histogram.Histogram.counts",
+	} {
+		drawn = append(drawn, all[name])
+	}
+	caption := fmt.Sprintf("%d of %d sizes: keys on disk and elements in memory, summed over %d nodes that are never restarted.", len(drawn), len(all), survivors)
+	if err := os.WriteFile(*enduranceSVG, growth.SVG(caption, drawn), 0o644); err != nil {
+		t.Error(err)
+	}
+}
