@@ -254,7 +254,12 @@ ENDURANCE_PAUSE ?= 20ms
 endurance: ## run all workloads with faults for ENDURANCE_FOR (1h), and fail if memory, files, goroutines or latency keep growing (root)
 	go build -trimpath -o bin/jepsen ./cmd/jepsen
 	bin/jepsen run --endurance --for $(ENDURANCE_FOR) --pause $(ENDURANCE_PAUSE) --database agent --nodes 4 --clients 42 \
-		--min-quiet-rate 10 --max-recovery 2m --report out/jepsen/$(JEPSEN_NAME)-endurance
+		--nemesis $(JEPSEN_NEMESIS) --min-quiet-rate 10 --max-recovery 2m --report out/jepsen/$(JEPSEN_NAME)-endurance
+
+.PHONY: sim-endurance
+sim-endurance: ## simulate eight weeks of churn, and fail if a kind of key, a map or a slice keeps growing (2 minutes)
+	@mkdir -p out/sim
+	go test -count=1 -timeout 1h -v ./linearizability/sim -run TestEndurance -days 56 -curves $(CURDIR)/out/sim/endurance.svg
 
 .PHONY: clean
 clean: ## delete all build output

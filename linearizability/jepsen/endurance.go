@@ -118,7 +118,7 @@ func (r *run) endure(ctx context.Context, stages []stage) (ran, begun int) {
 }
 
 // forget checks and deletes the data of the stage before the given one, merges its ranges, and drops earlier, its writes with an unknown
-// outcome. It deletes the history of the given stage if that has passed.
+// outcome. It deletes the files of the given stage if that has passed.
 func (r *run) forget(ctx context.Context, number int, earlier []*linearizability.Op) error {
 	r.unknown = slices.DeleteFunc(r.unknown, func(op *linearizability.Op) bool {
 		return slices.ContainsFunc(earlier, func(e *linearizability.Op) bool { return e.Request == op.Request })
@@ -137,10 +137,12 @@ func (r *run) forget(ctx context.Context, number int, earlier []*linearizability
 	}
 	r.savedData = slices.DeleteFunc(r.savedData, func(k stageData) bool { return k.stage != number })
 	if rep := &r.report.Stages[number]; !r.report.failed(number) {
-		if err := os.Remove(filepath.Join(r.Dir, rep.History)); err != nil {
-			return err
+		for _, name := range append(rep.Pictures, rep.History) {
+			if err := os.Remove(filepath.Join(r.Dir, name)); err != nil {
+				return err
+			}
 		}
-		rep.History = ""
+		rep.Pictures, rep.History = nil, ""
 	}
 	return eventually(ctx, func(ctx context.Context) error { return r.mergeExcept(ctx, stagePrefix(number)) })
 }
