@@ -287,6 +287,9 @@ func (r *run) rangesServe(limit context.Context, l *clientPool) error {
 		if len(key) == 0 {
 			key = []byte(probeKey)
 		}
+		if key[len(key)-1] == 0 { // a split within a group, whose revisions the checkers compare: those of two ranges are not ordered
+			key = fmt.Appendf(nil, "%s/", key)
+		}
 		if err := l.waitServes(limit, i, r.manyRanges, key); err != nil {
 			return fmt.Errorf("range %d does not serve linearizable reads of %q: %w", d.GetRangeId(), key, err)
 		}
