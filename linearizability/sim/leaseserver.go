@@ -98,9 +98,20 @@ func (g *gateway) answerLeaseQuery(id base.RangeID, q *rangepb.QueryLeasesReques
 	}
 	a, err := g.p.leaseServer.lessor.Answer(id, q)
 	if err != nil {
+		g.keepAwakeUntilRetry(id)
 		return nil, err
 	}
 	return a, nil
+}
+
+// keepAwakeUntilRetry keeps a range awake for a refused query. The lessor wakes a hibernated range, and relies on it being awake at the retry. In the product it
+// stays so for 20 seconds, but some plans hibernate sooner than a retry comes.
+func (g *gateway) keepAwakeUntilRetry(id base.RangeID) {
+	if idle := g.p.n.w.plan.HibernateAfter; idle > 0 && idle < base.RetryMax {
+		for d := idle / 2; d <= base.RetryMax+idle; d += idle / 2 {
+			g.p.later(d, func() { g.p.store.KeepAwake(id) })
+		}
+	}
 }
 
 // leases executes a client's request to the Lease service. It returns false for other requests.
