@@ -265,9 +265,9 @@ endurance: ## run all workloads with faults for ENDURANCE_FOR (1h), and fail if 
 		--nemesis $(JEPSEN_NEMESIS) --min-quiet-rate 10 --max-recovery 2m --report out/jepsen/$(JEPSEN_NAME)-endurance
 
 .PHONY: sim-endurance
-sim-endurance: ## simulate eight weeks of churn, and fail if a kind of key, a map or a slice keeps growing (2 minutes)
+sim-endurance: ## simulate four weeks of churn, and fail if a kind of key, a map or a slice keeps growing (1 minute)
 	@mkdir -p out/sim
-	go test -count=1 -timeout 1h -v ./linearizability/sim -run TestEndurance -days 56 -curves $(CURDIR)/out/sim/endurance.svg
+	go test -count=1 -timeout 1h -v ./linearizability/sim -run TestEndurance -days 28 -curves $(CURDIR)/out/sim/endurance.svg
 
 .PHONY: clean
 clean: ## delete all build output

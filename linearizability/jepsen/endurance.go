@@ -87,7 +87,7 @@ func planEndurance(nemeses []Nemesis, length time.Duration, seed uint64) (stages
 	return stages
 }
 
-// endure runs stages until the time is over or one fails to recover. It returns the number of completed stages, and of those that were begun.
+// endure runs stages until the time is over or one fails to recover. It returns the number of completed stages, and of those that were started.
 func (r *run) endure(ctx context.Context, stages []stage) (ran, begun int) {
 	r.gauges = newGauges()
 	r.report.Growth = r.gauges.all()

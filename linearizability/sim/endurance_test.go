@@ -107,7 +107,7 @@ func (w *world) workDay(day int, r *base.Rand) {
 		w.until(w.now+time.Second, func() bool { return false })
 	}
 	faults.heal()
-	w.await("come to rest", w.recoveryLimit(), func() bool { return w.converged() && w.noClientLeases() })
+	w.await("become idle", w.recoveryLimit(), func() bool { return w.converged() && w.noClientLeases() })
 }
 
 // sizes returns the number of keys of each kind, and of elements in each field of the product's types, summed over the survivors.
