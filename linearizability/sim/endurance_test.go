@@ -191,6 +191,8 @@ func (s *sizeWalk) walkStruct(v reflect.Value, field string) {
 	switch path := t.PkgPath(); {
 	case t == reflect.TypeFor[world](), t == reflect.TypeFor[node](), t == reflect.TypeFor[faultyEngine](), t == reflect.TypeFor[engine.Mem]():
 		return // the surroundings of the process
+	case t == reflect.TypeFor[watcher]():
+		return // a client, with the responses that it has not read
 	case strings.HasSuffix(path, "/versioncache"), t.String() == "raftgroup.recent":
 		return // caches with a limit in bytes, which these workloads do not reach
 	case t == reflect.TypeFor[rollout.State]():
