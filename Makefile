@@ -46,7 +46,7 @@ test-servers: ## test the agents with real servers of PostgreSQL and etcd (needs
 	go test -tags servers -count=1 -p 1 -timeout 25m -v ./agents/... | grep -v '^=== '
 
 .PHONY: test-rollouts
-test-rollouts: ## test rollouts, restarts, and the upgrade from the previous version under load, with real processes (needs git's history; 5 minutes)
+test-rollouts: ## test rollouts, restarts, and the upgrade from the previous version under load, with real processes (needs git's history; 6 minutes)
 	go test -count=1 -timeout 25m -v ./node/e2e -run 'Test(Rollouts|Upgrade).*UnderLoad' -rollouts
 
 .PHONY: test-compat

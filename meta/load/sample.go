@@ -19,7 +19,7 @@ type Sample struct {
 type candidate struct {
 	key                 []byte // at most LoadKeyBytes of it
 	left, right, across uint64
-	splitsRequest       bool // the split would have caused a request to be refused
+	splitsRequest       bool // after the split, a request would have needed two-phase commit
 }
 
 // NewSample returns an empty sample.

@@ -15,7 +15,7 @@ import (
 // Span holds the keys of a request in etcd's form: End is exclusive, empty for the single key Start, or one zero byte for all keys from Start on.
 type Span struct {
 	Start, End []byte
-	// Whole means that the keys must be in one range. A split between them would cause the request to be refused.
+	// Whole means that the keys should stay in one range. After a split between them, the request would need two-phase commit.
 	Whole bool
 }
 
