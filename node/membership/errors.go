@@ -7,6 +7,8 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/node/router"
 )
 
 // Refused is a permanent error: retrying the same request cannot succeed. Reason has the cause and the remedy.
@@ -21,16 +23,14 @@ var ErrNotInitialised = errors.New(
 // Joining is returned for requests that only a member can serve, by a node that is looking for its cluster. A later retry may succeed.
 type Joining struct{ Reason string }
 
-func (e *Joining) Error() string { return joiningText + ": " + e.Reason }
+func (e *Joining) Error() string { return router.JoiningText + ": " + e.Reason }
 
 // Unwrap makes a Joining match ErrNotInitialised.
 func (e *Joining) Unwrap() error { return ErrNotInitialised }
 
-const joiningText = "this node is still joining its cluster"
-
 // NotMember reports whether text is the message of ErrNotInitialised or Joining.
 func NotMember(text string) bool {
-	return text == ErrNotInitialised.Error() || strings.HasPrefix(text, joiningText)
+	return text == ErrNotInitialised.Error() || strings.HasPrefix(text, router.JoiningText)
 }
 
 func refusef(format string, args ...any) error {

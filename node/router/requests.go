@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -354,14 +355,19 @@ func (s *requestStream) answered(id uint64) *call {
 	return c
 }
 
+// JoiningText starts the message with which a node refuses calls until it has opened its store and knows its cluster. It has no router yet, so it has served
+// nothing. Nodes of all versions recognize the text: do not change it.
+const JoiningText = "this node is still joining its cluster"
+
 // end ends all pending requests.
 func (s *requestStream) end(how ending) {
 	s.mu.Lock()
 	calls := s.pending
 	s.pending, s.queue, s.bytes, s.running = make(map[uint64]*call), nil, 0, false
 	s.mu.Unlock()
+	refused := strings.HasPrefix(status.Convert(how.cause).Message(), JoiningText)
 	for _, c := range calls {
-		if !c.sent || how.stopped && c.id > how.last {
+		if !c.sent || refused || how.stopped && c.id > how.last {
 			c.answer(answer{err: &base.NotLeader{Range: c.rng}})
 		} else {
 			c.answer(answer{err: &base.Ambiguous{Cause: fmt.Errorf("%s: %w", s.to, how.cause)}})
