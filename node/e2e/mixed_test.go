@@ -130,6 +130,11 @@ func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 	c.awaitOutput(`(?s)(active +0\.1\.0.*){5}`, "status")
 	c.wantOutput("exit 0", "shard-group create orders --shards 10 --wait")
 	loads := []*traffic{c.etcdTraffic(), c.databaseTraffic("orders", 4)}
+	for _, l := range loads {
+		// Two for each client, of thousands. Version 0.1 reports an unknown outcome if it forwards a write to a node that is just starting, and a hand-over
+		// to such a node has once stalled for more than a second (docs/upgrade.md). The other tests allow no failure.
+		l.allowed.Store(8)
+	}
 
 	for i, p := range c.procs {
 		if c.replaceBinary(p, p, binary); i == 1 {

@@ -55,6 +55,7 @@ type traffic struct {
 	wg      sync.WaitGroup
 	acked   []int // by client: number of its keys
 	failed  atomic.Int64
+	allowed atomic.Int64              // number of requests that may fail
 	excused atomic.Int64              // failures right after a freeze
 	thawed  atomic.Pointer[time.Time] // end of the last freeze
 	get     func(ctx context.Context, key string) (string, error)
@@ -83,8 +84,8 @@ func (l *traffic) fail(began time.Time, err error) {
 	<-time.After(freeze) // this goroutine may be the first to thaw
 	if thawed := l.thawed.Load(); thawed != nil && began.Sub(*thawed) < afterFreeze {
 		l.excused.Add(1)
-	} else if l.failed.Add(1) <= 5 {
-		l.t.Errorf("the request of %s failed after %s: %v", began.Format("15:04:05.000"), took.Round(time.Millisecond), err)
+	} else if l.failed.Add(1) <= 10 {
+		l.t.Logf("the request of %s failed after %s: %v", began.Format("15:04:05.000"), took.Round(time.Millisecond), err)
 	}
 }
 
@@ -139,6 +140,9 @@ func (l *traffic) end() {
 	}
 	l.wg.Wait()
 	l.t.Logf("%d acknowledged writes read back, %d failed requests, and %d after a freeze of the machine", total.Load(), l.failed.Load(), l.excused.Load())
+	if l.failed.Load() > l.allowed.Load() {
+		l.t.Errorf("%d requests failed, want at most %d", l.failed.Load(), l.allowed.Load())
+	}
 	if total.Load() == 0 {
 		l.t.Error("no write was acknowledged")
 	}
