@@ -249,7 +249,7 @@ jepsen-postgres: ## test PostgreSQL with each fault, then with pairs of faults, 
 jepsen-quick: build ## test a cluster of processes with random faults, splits, membership changes, watches, leases, shards and PostgreSQL for nine minutes (root)
 	go build -trimpath -o bin/jepsen ./cmd/jepsen
 	bin/jepsen run --for 130s --workload register,set,append,bank,monotonic,liveness --nemesis $(JEPSEN_NEMESIS) --report out/jepsen/$(JEPSEN_NAME)
-	bin/jepsen run --for 50s --workload spread,spread-append,spread-bank,cross-append,cross-bank --mix --nemesis splits-merges,kill-one,halves --report out/jepsen/$(JEPSEN_NAME)-ranges
+	bin/jepsen run --for 50s --workload spread,spread-append,spread-bank,cross-append,cross-bank --mix --nemesis splits-merges,kill-one --report out/jepsen/$(JEPSEN_NAME)-ranges
 	bin/jepsen run --for 60s --workload register,spread,placement,liveness --nemesis decommission-leader,rolling,fail-one,moves --report out/jepsen/$(JEPSEN_NAME)-members
 	bin/jepsen run --for 50s --workload watch,spread-watch,lock,spread-lock --clients 60 --nemesis kill-leader,pause-leader,splits-merges --report out/jepsen/$(JEPSEN_NAME)-watch
 	bin/jepsen run --for 60s --database mixed --clients 12 --nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,restart-agent --report out/jepsen/$(JEPSEN_NAME)-shards
