@@ -128,6 +128,8 @@ func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 	}
 	c.waitReplicated(3)
 	c.awaitOutput(`(?s)(active +0\.1\.0.*){5}`, "status")
+	// A manual merge that a node of 0.1 drives has hung while the balancer moved both ranges.
+	c.wantOutput("exit 0", "policy set balance=off")
 	c.wantOutput("exit 0", "shard-group create orders --shards 10 --wait")
 	loads := []*traffic{c.etcdTraffic(), c.databaseTraffic("orders", 4)}
 	for _, l := range loads {
