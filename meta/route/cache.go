@@ -199,7 +199,9 @@ func (c *Cache) check() {
 		a, b := all[i-1], all[i]
 		ordered := a.KeyspaceId < b.KeyspaceId ||
 			a.KeyspaceId == b.KeyspaceId && len(a.End) > 0 && bytes.Compare(a.End, b.Start) <= 0
-		invariants.Check(ordered, "the cache holds %s before %s", desc.Format(a), desc.Format(b))
+		if !ordered { // formatting every pair would take minutes for a large cache
+			invariants.Check(false, "the cache holds %s before %s", desc.Format(a), desc.Format(b))
+		}
 	}
 }
 
