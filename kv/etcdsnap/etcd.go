@@ -134,7 +134,7 @@ func (d *Data) WriteEtcd(f *os.File) error {
 	return err
 }
 
-// putVersions numbers the writes of each revision anew: in Cairn, those of one deletion or of different ranges may share a number.
+// putVersions renumbers the writes of each revision: in Cairn, those of one deletion or of different ranges may share a number.
 func (d *Data) putVersions(b *bbolt.Bucket) error {
 	slices.SortFunc(d.versions, func(a, b version) int {
 		return cmp.Or(cmp.Compare(a.Mod, b.Mod), cmp.Compare(a.Sub, b.Sub), bytes.Compare(a.key, b.key))

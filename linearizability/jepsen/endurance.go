@@ -88,7 +88,7 @@ func planEndurance(nemeses []Nemesis, length time.Duration, seed uint64) (stages
 }
 
 // endure runs stages until the time is over or one fails to recover. It returns the number of completed stages, and of those that were started.
-func (r *run) endure(ctx context.Context, stages []stage) (ran, begun int) {
+func (r *run) endure(ctx context.Context, stages []stage) (ran, started int) {
 	r.gauges = newGauges()
 	r.report.Growth = r.gauges.all()
 	for _, s := range stages {

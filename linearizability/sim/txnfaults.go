@@ -35,7 +35,7 @@ func crossesRanges(workload string) bool {
 	return kind.CrossesRanges
 }
 
-// drawTxns gives some plans with faults a workload with transactions over ranges, and splits and merges its ranges. It draws from a stream of its own.
+// drawTxns gives some plans with faults a workload with transactions over ranges, and splits and merges its ranges. It uses a separate random stream.
 func drawTxns(p *Plan, only Only) {
 	r := base.NewRand(mix(p.Seed + 2<<40))
 	if !only.Txns && (r.Int63n(4) > 0 || p.Ranges < 2 || len(p.Faults) == 0) || !only.allows("W12") {

@@ -42,7 +42,7 @@
 //   - The barriers of a failed reader expire after raftgroup.BarrierDuration.
 //
 // A range that has prepared a transaction over several ranges grants no barrier: the transaction may be visible in other ranges already. The reader then
-// releases its barriers, so that it holds up no transaction while it waits, and chooses R by a transaction of its own (RFC 18).
+// releases its barriers, so that it holds up no transaction while it waits, and chooses R with a separate transaction (RFC 18).
 //
 // If clocks differ, R may be ahead of a leader's clock. The revisions of its range then grow one by one from R.
 //

@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/meta/txn"
 )
 
-// unfinishedTxns knows the age of the intents and records (RFC 18) in all local replicas. Followers take part, so that a new leader need not wait anew.
+// unfinishedTxns knows the age of the intents and records (RFC 18) in all local replicas. Followers take part, so that a new leader need not wait again.
 type unfinishedTxns struct {
 	appeared chan struct{} // capacity 1
 	n        atomic.Int64  // number of ranges; an apply reads only this counter while there are none
