@@ -4,6 +4,10 @@
 SHELL         := /bin/bash
 .SHELLFLAGS   := -euo pipefail -c
 
+# All targets compile with the same flags, so that they share one copy of each package in Go's build cache.
+export CGO_ENABLED := 0
+export GOFLAGS     += -trimpath
+
 # Go records the commit in the binary, which fails in a git repository without commits.
 VCS      := $(shell git rev-parse --verify -q HEAD >/dev/null 2>&1 && echo auto || echo false)
 FUZZTIME ?= 10s
@@ -16,15 +20,15 @@ help: ## list these targets
 
 .PHONY: build
 build: ## build bin/cairn and its agents for PostgreSQL and etcd, static
-	CGO_ENABLED=0 go build -trimpath -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./cmd/cairn-postgres ./cmd/cairn-etcd
+	go build -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./cmd/cairn-postgres ./cmd/cairn-etcd
 
 .PHONY: shardkv
 shardkv: ## build bin/shardkv, the sample database
-	CGO_ENABLED=0 go build -trimpath -buildvcs=$(VCS) -o bin/shardkv ./cmd/shardkv
+	go build -buildvcs=$(VCS) -o bin/shardkv ./cmd/shardkv
 
 .PHONY: release
 release: ## build binaries, Debian packages, container images and SBOMs for amd64 and arm64 into out/release (needs git and dpkg-deb)
-	go build -C tools/release -trimpath -buildvcs=false -o ../../bin/release .
+	go build -C tools/release -buildvcs=false -o ../../bin/release .
 	rm -rf out/release
 	bin/release -out out/release
 
@@ -152,7 +156,7 @@ bench-postgres: ## time without writes after a fault of PostgreSQL's primary, co
 
 .PHONY: bench-tls
 bench-tls: build ## cost of TLS and roles for puts and gets, compared with etcd (4 minutes)
-	cd bench/etcd && CGO_ENABLED=0 go build -trimpath -o ../../bin/etcd go.etcd.io/etcd/server/v3
+	cd bench/etcd && go build -o ../../bin/etcd go.etcd.io/etcd/server/v3
 	cd bench && go run ./cmd/tls -cairn ../bin/cairn -etcd ../bin/etcd
 
 .PHONY: bench-console
@@ -193,7 +197,7 @@ bench-allocator: ## planner with 1,000 nodes and a million ranges: time, memory,
 
 .PHONY: etcdctl
 etcdctl: ## build the unmodified etcdctl into bin/
-	cd tools/etcdctl && go build -trimpath -o ../../bin/etcdctl go.etcd.io/etcd/etcdctl/v3
+	cd tools/etcdctl && go build -o ../../bin/etcdctl go.etcd.io/etcd/etcdctl/v3
 
 SEED ?= 1
 N    ?= 300
@@ -205,17 +209,17 @@ sim: ## simulate a cluster with SEED, and write a trace to out/sim
 
 .PHONY: sim-many
 sim-many: ## simulate N (300) seeds, starting with FIRST, and write failing ones to out/sim
-	go build -trimpath -o bin/sim ./cmd/sim
+	go build -o bin/sim ./cmd/sim
 	bin/sim many --first $(or $(FIRST),1) --seeds $(N) $(if $(SIM_FLAGS),$(SIM_FLAGS))
 
 .PHONY: mutant-laws
 mutant-laws: ## plant the known bugs that unit tests find, one at a time, and run those tests
-	go build -trimpath -o bin/sim ./cmd/sim
+	go build -o bin/sim ./cmd/sim
 	bin/sim mutants --tests
 
 .PHONY: mutants
 mutants: ## plant known bugs, one at a time, and report how many seeds of the simulator find each
-	go build -trimpath -o bin/sim ./cmd/sim
+	go build -o bin/sim ./cmd/sim
 	bin/sim mutants $(if $(MUTANT_FLAGS),$(MUTANT_FLAGS))
 
 JEPSEN_FOR     ?= 10m
@@ -224,30 +228,30 @@ JEPSEN_NAME    ?= $$(date -u +%Y%m%d-%H%M%S)
 
 .PHONY: jepsen
 jepsen: build ## test a cluster of processes with all faults for JEPSEN_FOR (10m), and write the report to out/jepsen (root)
-	go build -trimpath -o bin/jepsen ./cmd/jepsen
+	go build -o bin/jepsen ./cmd/jepsen
 	bin/jepsen run --for $(JEPSEN_FOR) --nemesis $(JEPSEN_NEMESIS) --report out/jepsen/$(JEPSEN_NAME)
 
 .PHONY: jepsen-watch
 jepsen-watch: build ## test watches and leases with all faults and more than a million events, for JEPSEN_FOR (root)
-	go build -trimpath -o bin/jepsen ./cmd/jepsen
+	go build -o bin/jepsen ./cmd/jepsen
 	bin/jepsen run --for $(JEPSEN_FOR) --workload watch,spread-watch,lock,spread-lock --clients 100 --nemesis $(JEPSEN_NEMESIS) --report out/jepsen/$(JEPSEN_NAME)-watch
 
 .PHONY: jepsen-shards
 jepsen-shards: build ## test the shards of a database with all faults and more than a million operations (root; 15 to 20 minutes)
-	go build -trimpath -o bin/jepsen ./cmd/jepsen
+	go build -o bin/jepsen ./cmd/jepsen
 	bin/jepsen run --for 700s --database mixed --nemesis $(JEPSEN_NEMESIS) --min-operations 1000000 --report out/jepsen/$(JEPSEN_NAME)-shards
 
 JEPSEN_POSTGRES = bin/jepsen run --database postgres --nodes 3 --clients 12 --min-rate 50 --min-quiet-rate 20
 
 .PHONY: jepsen-postgres
 jepsen-postgres: ## test PostgreSQL with each fault, then with pairs of faults, and more than 200,000 transactions (root, PostgreSQL; 12 minutes)
-	go build -trimpath -o bin/jepsen ./cmd/jepsen
+	go build -o bin/jepsen ./cmd/jepsen
 	$(JEPSEN_POSTGRES) --for 300s --nemesis postgres,kill-all,pause-all --min-operations 200000 --report out/jepsen/$(JEPSEN_NAME)-postgres
 	$(JEPSEN_POSTGRES) --for 200s --nemesis postgres --mix --report out/jepsen/$(JEPSEN_NAME)-postgres-pairs
 
 .PHONY: jepsen-quick
 jepsen-quick: build ## test a cluster of processes with random faults, splits, membership changes, watches, leases, shards and PostgreSQL for nine minutes (root)
-	go build -trimpath -o bin/jepsen ./cmd/jepsen
+	go build -o bin/jepsen ./cmd/jepsen
 	bin/jepsen run --for 130s --workload register,set,append,bank,monotonic,liveness --nemesis $(JEPSEN_NEMESIS) --report out/jepsen/$(JEPSEN_NAME)
 	bin/jepsen run --for 50s --workload spread,spread-append,spread-bank,cross-append,cross-bank --mix --nemesis splits-merges,kill-one --report out/jepsen/$(JEPSEN_NAME)-ranges
 	bin/jepsen run --for 60s --workload register,spread,placement,liveness --nemesis decommission-leader,rolling,fail-one,moves --report out/jepsen/$(JEPSEN_NAME)-members
@@ -260,7 +264,7 @@ ENDURANCE_PAUSE ?= 20ms
 
 .PHONY: endurance
 endurance: ## run all workloads with faults for ENDURANCE_FOR (1h), and fail if memory, files, goroutines or latency keep growing (root)
-	go build -trimpath -o bin/jepsen ./cmd/jepsen
+	go build -o bin/jepsen ./cmd/jepsen
 	bin/jepsen run --endurance --for $(ENDURANCE_FOR) --pause $(ENDURANCE_PAUSE) --database agent --nodes 4 --clients 42 \
 		--nemesis $(JEPSEN_NEMESIS) --min-quiet-rate 10 --max-recovery 2m --report out/jepsen/$(JEPSEN_NAME)-endurance
 
