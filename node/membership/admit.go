@@ -55,6 +55,9 @@ func alive(n *metapb.NodeRecord) bool { return !liveness.IsFinal(n.State) }
 
 // admit decides on a node that requests an id. It is a pure function.
 func admit(t *nodeTable, n *newcomer) (*change, error) {
+	if t.byID(uint64(n.member)) == nil { // the new node would not learn this node's key, and could never connect to it
+		return nil, &Joining{Reason: "it has created the cluster, but has no record in it yet"}
+	}
 	if old := t.byStore(n.node.StoreUuid); old != nil {
 		if !bytes.Equal(old.record.PublicKey, n.node.PublicKey) {
 			return nil, refusef("%s has joined with this store, but with another key: start with an empty store directory", base.NodeID(old.record.NodeId))

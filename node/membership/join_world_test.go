@@ -28,6 +28,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/meta/lineage"
+	"github.com/cairndb/cairn/node/systable"
 )
 
 // fakeSys is the keyspace `sys` of one cluster, with the transactions that change node records.
@@ -246,10 +247,13 @@ func (m *machine) start() {
 	ctx, cancel := context.WithCancel(context.Background())
 	m.cancel = cancel
 	m.outcome = make(chan result, 1)
-	go func(e *Joiner, out chan<- result) {
+	go func(e *Joiner, r *Registrar, out chan<- result) {
 		o, err := e.Run(ctx)
+		if err == nil && o.Identity.NodeId == systable.FounderID && unrecorded(ctx, m) { // until then, it admits no node
+			_, err = e.AnnounceSelf(ctx, func() []*metapb.NodeRecord { return nil }, r.Announce)
+		}
 		out <- result{o, err}
-	}(m.entry, m.outcome)
+	}(m.entry, m.registrar, m.outcome)
 	m.t.Cleanup(m.stop)
 }
 
@@ -368,4 +372,10 @@ func oneCluster(t *testing.T, ms []*machine) {
 	if founded != 1 {
 		t.Errorf("got %d founded clusters, want 1", founded)
 	}
+}
+
+// unrecorded reports whether the founder of a machine's cluster has not announced itself yet.
+func unrecorded(ctx context.Context, m *machine) bool {
+	kv, err := systable.Get(ctx, m, systable.NodeKey(systable.FounderID))
+	return err == nil && kv.ModRevision == 0
 }
