@@ -7,8 +7,6 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-
-	"github.com/cairndb/cairn/node/router"
 )
 
 // Refused is a permanent error: retrying the same request cannot succeed. Reason has the cause and the remedy.
@@ -23,14 +21,17 @@ var ErrNotInitialised = errors.New(
 // Joining is returned for requests that only a member can serve, by a node that is looking for its cluster. A later retry may succeed.
 type Joining struct{ Reason string }
 
-func (e *Joining) Error() string { return router.JoiningText + ": " + e.Reason }
+// joiningText starts the message of a Joining. Nodes and commands of other versions recognize it: do not change it.
+const joiningText = "this node is still joining its cluster"
+
+func (e *Joining) Error() string { return joiningText + ": " + e.Reason }
 
 // Unwrap makes a Joining match ErrNotInitialised.
 func (e *Joining) Unwrap() error { return ErrNotInitialised }
 
 // NotMember reports whether text is the message of ErrNotInitialised or Joining.
 func NotMember(text string) bool {
-	return text == ErrNotInitialised.Error() || strings.HasPrefix(text, router.JoiningText)
+	return text == ErrNotInitialised.Error() || strings.HasPrefix(text, joiningText)
 }
 
 func refusef(format string, args ...any) error {

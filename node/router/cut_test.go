@@ -84,6 +84,28 @@ func TestStreamBreaksAtEveryMessage(t *testing.T) {
 		counters[i] = &counter{key: fmt.Sprint("k", i)}
 		put(t, c, n, sharded, counters[i].key, "0")
 	}
+	runWithBreak := func(fate routertest.Fate, to base.NodeID, at int) (broken bool) {
+		var messages atomic.Int64
+		c.Intercept(func(m routertest.Message) routertest.Fate {
+			if m.To == to && messages.Add(1) == int64(at+1) {
+				return fate
+			}
+			return routertest.Deliver
+		})
+		var wg sync.WaitGroup
+		for _, k := range counters {
+			wg.Go(func() {
+				for range steps {
+					if err := errors.Join(k.increment(c.Context(), n), k.check(c.Context(), n)); err != nil {
+						t.Errorf("message %d to %s: %v", at, to, err)
+						return
+					}
+				}
+			})
+		}
+		wg.Wait()
+		return messages.Load() > int64(at)
+	}
 	for _, how := range []struct {
 		name string
 		fate routertest.Fate
@@ -95,34 +117,19 @@ func TestStreamBreaksAtEveryMessage(t *testing.T) {
 		{"after a response", routertest.DeliverThenBreak, 2},
 	} {
 		t.Run(how.name, func(t *testing.T) {
-			ambiguous := -sumAmbiguous(counters)
-			broken, at := true, 0
-			for ; broken; at++ {
-				var messages atomic.Int64
-				c.Intercept(func(m routertest.Message) routertest.Fate {
-					if m.To == how.to && messages.Add(1) == int64(at+1) {
-						return how.fate
-					}
-					return routertest.Deliver
-				})
-				var wg sync.WaitGroup
-				for _, k := range counters {
-					wg.Go(func() {
-						for range steps {
-							if err := errors.Join(k.increment(c.Context(), n), k.check(c.Context(), n)); err != nil {
-								t.Errorf("message %d: %v", at, err)
-								return
-							}
-						}
-					})
+			// Whether another write is in flight when a response arrives depends on the scheduler.
+			before := sumAmbiguous(counters)
+			for pass := 0; sumAmbiguous(counters) == before; pass++ {
+				if pass == 100 {
+					t.Fatal("no write was ambiguous, so the test shows nothing")
 				}
-				wg.Wait()
-				broken = messages.Load() > int64(at)
-			}
-			ambiguous += sumAmbiguous(counters)
-			t.Logf("the stream broke at %d messages, and %d writes were ambiguous", at-1, ambiguous)
-			if at <= steps || ambiguous == 0 {
-				t.Errorf("the stream broke at %d messages, and %d writes were ambiguous: want more", at-1, ambiguous)
+				at := 0
+				for runWithBreak(how.fate, how.to, at) {
+					at++
+				}
+				if at < steps {
+					t.Fatalf("the stream broke at only %d messages", at)
+				}
 			}
 		})
 	}

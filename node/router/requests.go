@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
@@ -23,8 +22,9 @@ import (
 // requestStream carries requests to one node, and their responses. It opens a stream when it has a request and none is open. Everything that was queued
 // while a batch was being sent goes into the next one, so batches grow with the load.
 //
-// When the stream breaks, the fate of each request is known: one that was not sent had no effect, and a write that was sent is ambiguous. A node that
-// stops ends the stream itself, after it has answered all writes that it accepted. Its last frame has the ID of the last accepted request.
+// When the stream breaks, the fate of each request is known: one that was not sent had no effect, and a write that was sent is ambiguous. Planned restarts
+// cause no such writes. A new stream carries only a ping until the node has answered, because a node that starts or stops may refuse the stream. A node that
+// stops ends its open streams itself, after it has answered all writes that it accepted. Its last frame has the ID of the last accepted request.
 type requestStream struct {
 	r  *Router
 	to base.NodeID
@@ -247,24 +247,22 @@ func (s *requestStream) run() {
 		s.end(ending{cause: err})
 		return
 	}
-	ended := make(chan ending, 1)
-	s.r.wg.Go(func() { ended <- s.receive(stream) })
-	for {
-		err := s.sendQueued(stream)
-		if err != nil && !errors.Is(err, io.EOF) {
-			cancel()
-		}
-		if err != nil { // after io.EOF, the last responses may still arrive
-			s.end(<-ended)
-			return
-		}
+	ended, accepted := make(chan ending, 1), make(chan struct{})
+	s.r.wg.Go(func() { ended <- s.receive(stream, sync.OnceFunc(func() { close(accepted) })) })
+	err = sendFrame(stream, &rangepb.RequestFrame{Requests: []*rangepb.Request{{Kind: rangepb.RequestKind_REQUEST_KIND_PING}}})
+	for ready := accepted; err == nil; ready = s.wake {
 		select {
-		case <-s.wake:
+		case <-ready:
+			err = s.sendQueued(stream)
 		case how := <-ended:
 			s.end(how)
 			return
 		}
 	}
+	if !errors.Is(err, io.EOF) { // after io.EOF, the last responses may still arrive
+		cancel()
+	}
+	s.end(<-ended)
 }
 
 func (s *requestStream) sendQueued(stream transport.Stream) error {
@@ -320,8 +318,8 @@ func frameLen[M interface{ GetBody() []byte }](ms []M) int {
 	return n
 }
 
-// receive delivers responses until the stream ends.
-func (s *requestStream) receive(stream transport.Stream) ending {
+// receive delivers responses until the stream ends. It calls accepted after each frame but the last.
+func (s *requestStream) receive(stream transport.Stream, accepted func()) ending {
 	for {
 		raw, err := stream.Recv()
 		if err != nil {
@@ -340,6 +338,7 @@ func (s *requestStream) receive(stream transport.Stream) ending {
 		if f.Closing {
 			return ending{errors.New("the node is stopping"), true, f.LastId}
 		}
+		accepted()
 	}
 }
 
@@ -355,19 +354,14 @@ func (s *requestStream) answered(id uint64) *call {
 	return c
 }
 
-// JoiningText starts the message with which a node refuses calls until it has opened its store and knows its cluster. It has no router yet, so it has served
-// nothing. Nodes of all versions recognize the text: do not change it.
-const JoiningText = "this node is still joining its cluster"
-
 // end ends all pending requests.
 func (s *requestStream) end(how ending) {
 	s.mu.Lock()
 	calls := s.pending
 	s.pending, s.queue, s.bytes, s.running = make(map[uint64]*call), nil, 0, false
 	s.mu.Unlock()
-	refused := strings.HasPrefix(status.Convert(how.cause).Message(), JoiningText)
 	for _, c := range calls {
-		if !c.sent || refused || how.stopped && c.id > how.last {
+		if !c.sent || how.stopped && c.id > how.last {
 			c.answer(answer{err: &base.NotLeader{Range: c.rng}})
 		} else {
 			c.answer(answer{err: &base.Ambiguous{Cause: fmt.Errorf("%s: %w", s.to, how.cause)}})

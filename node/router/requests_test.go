@@ -104,6 +104,16 @@ func TestSentWriteIsAmbiguous(t *testing.T) {
 	}
 }
 
+// A node that starts or stops refuses new streams. The sender learns that only after it has opened one.
+func TestRefusedStreamLeavesNoWriteAmbiguous(t *testing.T) {
+	c := routertest.New(t, 2, nil)
+	c.Intercept(func(routertest.Message) routertest.Fate { return routertest.Break })
+	err := c.Nodes[2].Call(c.Context(), 1, base.RangeDefault, propose, routertest.Encode(routertest.Put("a", "1")), &pb.PutResponse{})
+	if _, ok := errors.AsType[*base.NotLeader](err); !ok {
+		t.Errorf("Call() = %v, want a NotLeader", err)
+	}
+}
+
 // A response that cannot be decoded leaves a write ambiguous.
 func TestUndecodableResponseIsAmbiguous(t *testing.T) {
 	c := routertest.New(t, 2, nil)
