@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"context"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -35,7 +36,7 @@ func (m *Keyspaces) Merge(ctx context.Context, name string, key []byte, dryRun b
 		whole.End, whole.Generation = right.End, max(left.Generation, right.Generation)+2
 		return whole, nil
 	}
-	if !desc.SameNodes(left, right) {
+	for tries := 0; tries < alignTries && !desc.SameNodes(left, right); tries++ {
 		if err := m.cfg.Cluster.Align(ctx, right, left); err != nil {
 			return nil, err
 		}
@@ -64,7 +65,7 @@ func (m *Keyspaces) neighbors(ctx context.Context, ks base.KeyspaceID, key []byt
 }
 
 // stable returns the range that holds key once it has no merge and no replica change in progress. It finishes a merge that is already decided. For an
-// undecided one it waits as long as its driver may take, plus the time after which the leader takes over. A joint configuration ends soon anyway.
+// undecided one it waits as long as its driver may take, plus the time after which the leader takes over. Most replica changes end sooner.
 func (m *Keyspaces) stable(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error) {
 	ctx, cancel := context.WithTimeout(ctx, 2*MergePatience)
 	defer cancel()
@@ -72,8 +73,9 @@ func (m *Keyspaces) stable(ctx context.Context, ks base.KeyspaceID, key []byte) 
 	defer tick.Stop()
 	for {
 		d, err := m.cfg.Cluster.Descriptor(ctx, ks, key)
+		moving := slices.ContainsFunc(d.GetReplicas(), func(r *metapb.Replica) bool { return r.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER })
 		switch {
-		case err != nil || !desc.IsFrozen(d) && d.Absorbing == 0 && !desc.Joint(d):
+		case err != nil || !desc.IsFrozen(d) && d.Absorbing == 0 && !moving:
 			return d, err
 		case d.Absorbing != 0:
 			if _, err := m.FinishMerge(ctx, d); err == nil {

@@ -1,0 +1,61 @@
+package ranges
+
+import (
+	"context"
+	"slices"
+	"testing"
+	"testing/synctest"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+// movingNeighbors is a keyspace of two ranges. The left one has the next of its descriptors each time it is read.
+type movingNeighbors struct {
+	Cluster
+	left    []*metapb.RangeDescriptor
+	right   *metapb.RangeDescriptor
+	aligned []string // the arguments of Align
+}
+
+func (m *movingNeighbors) Splits(context.Context, base.KeyspaceID) (bool, error) { return true, nil }
+
+func (m *movingNeighbors) Descriptor(_ context.Context, _ base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error) {
+	if len(key) > 0 {
+		return m.right, nil
+	}
+	left := m.left[0]
+	m.left = m.left[min(1, len(m.left)-1):]
+	return left, nil
+}
+
+func (m *movingNeighbors) Align(_ context.Context, _, with *metapb.RangeDescriptor) error {
+	m.aligned, m.right.Replicas = append(m.aligned, desc.Format(with)), with.Replicas
+	return nil
+}
+
+func (m *movingNeighbors) Write(context.Context, base.KeyspaceID, []byte, *kvpb.Command) (proto.Message, error) {
+	return nil, &base.Refused{Reason: "the test ends before the merge"}
+}
+
+// No range can have the same voters as one with a learner, so a merge that aimed at those would wait forever.
+func TestMergeFollowsMovingNeighbor(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		on := func(node uint64) *metapb.RangeDescriptor {
+			voter := &metapb.Replica{ReplicaId: node, NodeId: node, Role: metapb.ReplicaRole_REPLICA_ROLE_VOTER}
+			return &metapb.RangeDescriptor{RangeId: 100, End: []byte("m"), Replicas: []*metapb.Replica{voter}}
+		}
+		moving, right := on(1), on(9)
+		moving.Replicas = append(moving.Replicas, &metapb.Replica{ReplicaId: 2, NodeId: 2, Role: metapb.ReplicaRole_REPLICA_ROLE_LEARNER})
+		right.RangeId, right.Start, right.End = 101, right.End, nil
+		c := &movingNeighbors{left: []*metapb.RangeDescriptor{moving, on(2), on(3)}, right: right}
+		_, _ = NewKeyspaces(KeyspacesConfig{Cluster: c}).Merge(t.Context(), "default", nil, false)
+		if want := []string{desc.Format(on(2)), desc.Format(on(3))}; !slices.Equal(c.aligned, want) {
+			t.Errorf("aligned the right range with %q, want %q", c.aligned, want)
+		}
+	})
+}
