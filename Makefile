@@ -14,6 +14,12 @@ FUZZTIME ?= 10s
 BUF         := go tool -modfile=tools/buf/go.mod buf
 STATICCHECK := go tool -modfile=tools/gen/go.mod staticcheck
 
+# The longest checks can run in part. PART=2/3 selects every third test, starting with the second.
+PART ?= 1/1
+SELECT = tools/part.sh $(PART)
+# $(call TESTS,pattern,files) is a value for go test -run: the selected tests of the files whose names match the pattern.
+TESTS = "^($$(sed -nE 's/^func ($(1))\(t .*/\1/p' $(2) | $(SELECT) | paste -sd '|'))\$$"
+
 .PHONY: help
 help: ## list these targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-14s %s\n", $$1, $$2}'
@@ -47,11 +53,11 @@ test: ## run the tests of all packages except node/e2e (see e2e)
 # -count=1, because Go's test cache does not notice changes of the binaries and servers under test.
 .PHONY: test-servers
 test-servers: ## test the agents with real servers of PostgreSQL and etcd (needs them installed: see .ci/run)
-	go test -tags servers -count=1 -p 1 -timeout 25m -v ./agents/... | grep -v '^=== '
+	go test -tags servers -count=1 -p 1 -timeout 25m -v ./agents/... -run $(call TESTS,Test\w+,agents/*/*_test.go) | grep -v '^=== '
 
 .PHONY: test-rollouts
 test-rollouts: ## test rollouts, restarts, and the upgrade from the previous version under load, with real processes (needs git's history; 6 minutes)
-	go test -count=1 -timeout 25m -v ./node/e2e -run 'Test(Rollouts|Upgrade).*UnderLoad' -rollouts
+	go test -count=1 -timeout 25m -v ./node/e2e -run $(call TESTS,Test(Rollouts|Upgrade)\w+UnderLoad,node/e2e/*_test.go) -rollouts
 
 .PHONY: test-compat
 test-compat: ## test that stores, nodes, clients, Go programs and scripts of the last release still work (needs git's history)
@@ -83,7 +89,7 @@ test-packages: ## test the Debian package, the image, the manifests for Kubernet
 	tools/release/test.sh $(PACKAGES_FLAGS)
 
 # Without node/e2e, which tests the released binary, and the core, the simulator and the checks of the source, which start no goroutines.
-SHELL_PACKAGES = $$(go list ./... | grep -vE '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys|linearizability/(sim|workloads|models|checkers|mutants)|linearizability)$$')
+SHELL_PACKAGES = $$(go list ./... | grep -vE '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys|linearizability/(sim|workloads|models|checkers|mutants)|linearizability)$$' | $(SELECT))
 
 .PHONY: race
 race: ## run the tests of the shell under the race detector (needs a C compiler)
@@ -121,7 +127,7 @@ proto-check: ## check that the generated files are up to date
 
 .PHONY: fuzz
 fuzz: ## run each fuzz target for FUZZTIME (10s)
-	tools/fuzz.sh $(FUZZTIME)
+	tools/fuzz.sh $(FUZZTIME) $(PART)
 
 .PHONY: conformance
 conformance: ## run h2spec and gRPC's interoperability cases against node/front
@@ -215,7 +221,7 @@ sim-many: ## simulate N (300) seeds, starting with FIRST, and write failing ones
 .PHONY: mutant-laws
 mutant-laws: ## plant the known bugs that unit tests find, one at a time, and run those tests
 	go build -o bin/sim ./cmd/sim
-	bin/sim mutants --tests
+	bin/sim mutants --tests --name $$(basename -s .patch linearizability/mutants/*.patch | $(SELECT) | paste -sd ,)
 
 .PHONY: mutants
 mutants: ## plant known bugs, one at a time, and report how many seeds of the simulator find each
@@ -249,15 +255,20 @@ jepsen-postgres: ## test PostgreSQL with each fault, then with pairs of faults, 
 	$(JEPSEN_POSTGRES) --for 300s --nemesis postgres,kill-all,pause-all --min-operations 200000 --report out/jepsen/$(JEPSEN_NAME)-postgres
 	$(JEPSEN_POSTGRES) --for 200s --nemesis postgres --mix --report out/jepsen/$(JEPSEN_NAME)-postgres-pairs
 
+JEPSEN_QUICK_keys     = bin/jepsen run --for 130s --workload register,set,append,bank,monotonic,liveness --nemesis $(JEPSEN_NEMESIS)
+JEPSEN_QUICK_ranges   = bin/jepsen run --for 50s --workload spread,spread-append,spread-bank,cross-append,cross-bank --mix --nemesis splits-merges,kill-one
+JEPSEN_QUICK_members  = bin/jepsen run --for 60s --workload register,spread,placement,liveness --nemesis decommission-leader,rolling,fail-one,moves
+JEPSEN_QUICK_watch    = bin/jepsen run --for 50s --workload watch,spread-watch,lock,spread-lock --clients 60 --nemesis kill-leader,pause-leader,splits-merges
+JEPSEN_QUICK_shards   = bin/jepsen run --for 60s --database mixed --clients 12 --nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,restart-agent
+JEPSEN_QUICK_postgres = $(JEPSEN_POSTGRES) --for 50s --nemesis pg-kill-machine,pg-pause-machine,pg-isolate,pg-disk-full
+
 .PHONY: jepsen-quick
 jepsen-quick: build ## test a cluster of processes with random faults, splits, membership changes, watches, leases, shards and PostgreSQL for nine minutes (root)
 	go build -o bin/jepsen ./cmd/jepsen
-	bin/jepsen run --for 130s --workload register,set,append,bank,monotonic,liveness --nemesis $(JEPSEN_NEMESIS) --report out/jepsen/$(JEPSEN_NAME)
-	bin/jepsen run --for 50s --workload spread,spread-append,spread-bank,cross-append,cross-bank --mix --nemesis splits-merges,kill-one --report out/jepsen/$(JEPSEN_NAME)-ranges
-	bin/jepsen run --for 60s --workload register,spread,placement,liveness --nemesis decommission-leader,rolling,fail-one,moves --report out/jepsen/$(JEPSEN_NAME)-members
-	bin/jepsen run --for 50s --workload watch,spread-watch,lock,spread-lock --clients 60 --nemesis kill-leader,pause-leader,splits-merges --report out/jepsen/$(JEPSEN_NAME)-watch
-	bin/jepsen run --for 60s --database mixed --clients 12 --nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,restart-agent --report out/jepsen/$(JEPSEN_NAME)-shards
-	$(JEPSEN_POSTGRES) --for 50s --nemesis pg-kill-machine,pg-pause-machine,pg-isolate,pg-disk-full --report out/jepsen/$(JEPSEN_NAME)-postgres
+	$(MAKE) $$(printf 'jepsen-quick-%s\n' keys ranges members watch shards postgres | $(SELECT))
+
+jepsen-quick-%:
+	$(JEPSEN_QUICK_$*) --report out/jepsen/$(JEPSEN_NAME)-$*
 
 ENDURANCE_FOR   ?= 1h
 ENDURANCE_PAUSE ?= 20ms
