@@ -87,7 +87,7 @@ func (a *applier) run() {
 	}
 }
 
-// once applies everything that is queued.
+// once applies everything that is queued. Stepped calls it instead of run.
 func (a *applier) once() {
 	a.mu.Lock()
 	queue, requests := a.queue, a.publisher.requests

@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// Appliers publish the events of watched ranges through Config.OnEvents. Each range has one applier, so its events are in order. The applier
+// Appliers publish the events of watched ranges to Observers.Events. Each range has one applier, so its events are in order. The applier
 // publishes the position of a replica between two passes, and the events of a pass after it. A hibernated replica stays subscribed and need
 // not wake up, because it has no events.
 

@@ -38,8 +38,8 @@ func (g *goroutines) start() {
 		g.wg.Go(w.syncer.run)
 		g.wg.Go(w.applier.run)
 	}
-	g.wg.Go(g.s.expire)
-	g.wg.Go(func() { g.s.supports.run(g.s.expiry) })
+	g.wg.Go(g.s.runHousekeeping)
+	g.wg.Go(func() { g.s.supports.run(g.s.stopped) })
 	g.wg.Go(g.s.compactor.run)
 }
 

@@ -127,7 +127,7 @@ func (s *Store) unparkAll() {
 
 func (s *Store) stopping() bool {
 	select {
-	case <-s.expiry:
+	case <-s.stopped:
 		return true
 	default:
 		return false

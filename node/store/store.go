@@ -146,7 +146,7 @@ type Store struct {
 
 	fatalOnce sync.Once
 	exec      executor
-	expiry    chan struct{} // closed by Stop
+	stopped   chan struct{} // closed by Stop
 	stopOnce  sync.Once
 }
 
@@ -163,7 +163,7 @@ func New(cfg Config) (*Store, error) {
 	s := &Store{
 		cfg: cfg, eng: cfg.Engine, node: cfg.Node, clock: &steadyClock{read: cfg.Clock}, cache: cache, waiters: newWaiters(),
 		replicas: make(map[base.RangeID]*replica), subsumed: make(map[base.RangeID]struct{}), statuses: make(map[base.RangeID]raftgroup.StateChange),
-		expiry: make(chan struct{}), loads: allLoadStats{of: make(map[base.RangeID]*loadStats)},
+		stopped: make(chan struct{}), loads: allLoadStats{of: make(map[base.RangeID]*loadStats)},
 	}
 	s.nextID.Store(s.FirstID())
 	s.versions = versioncache.New(versionCacheBytes, cfg.Seed)
@@ -276,8 +276,8 @@ func (s *Store) startReplicas(ids []base.RangeID) {
 	}
 }
 
-// expire is the goroutine that does the periodic housekeeping.
-func (s *Store) expire() {
+// runHousekeeping is the goroutine that does the periodic work.
+func (s *Store) runHousekeeping() {
 	tick := time.NewTicker(ExpireInterval)
 	defer tick.Stop()
 	for {
@@ -287,7 +287,7 @@ func (s *Store) expire() {
 			s.releaseMemory()
 		case <-s.bulk.wake:
 			s.bulk.retry()
-		case <-s.expiry:
+		case <-s.stopped:
 			return
 		}
 	}
@@ -306,7 +306,7 @@ func (s *Store) expireAll() {
 // Stop ends the loops and waits for them. Pending requests fail, writes with base.Ambiguous. The engine stays open.
 func (s *Store) Stop() {
 	s.stopOnce.Do(func() {
-		close(s.expiry)
+		close(s.stopped)
 		s.snapshots.stop()
 		s.compactor.cancel()
 		for _, w := range s.workers {
@@ -401,7 +401,7 @@ func (s *Store) Passes() (n uint64) {
 	return n
 }
 
-// Transfer transfers leadership of a range to another replica, if the leader is local.
+// Transfer transfers leadership of a range to another replica, if the leader is local. See raftgroup.Admin.Transfer.
 func (s *Store) Transfer(id base.RangeID, to base.ReplicaID) {
 	s.admin(id, raftgroup.Admin{Range: id, Transfer: to})
 }
