@@ -125,7 +125,8 @@ type Admin struct {
 	Received *ReceivedSnapshot
 	// Sent reports the result of a SendSnapshot effect.
 	Sent *SnapshotSent
-	// Transfer transfers leadership to this replica.
+	// Transfer transfers leadership to the replica with this ID. If that is the leader itself, it steps down, so that a new term begins.
+	// The request is dropped while the lease is lent (lent.go).
 	Transfer base.ReplicaID
 	// Campaign starts an election without waiting for the timer. Bootstrap uses it for the only replica of a range.
 	Campaign bool
@@ -162,7 +163,7 @@ type SnapshotSent struct {
 //     Do not act on an Append with Snapshot or Destroy before it is durable, and finish the range's pending Applies
 //     before writing one. After installing a snapshot, report Applied with its index and the new descriptor, before the
 //     Durable of its batch. After a Destroy, report nothing more about the old replica: a new one may exist.
-//  2. Send Messages at any time. They never depend on anything that is not durable.
+//  2. Send Messages without waiting for the Appends (but see 7). They never depend on anything that is not durable.
 //  3. Apply Applies in order, publish the effects of each atomically with the applied index, and report it in Applied.
 //  4. Deliver ReadsReady, Blocked and Failed to the waiting clients.
 //  5. Start each SendSnapshot, and report each result in Admin.Sent.
@@ -194,7 +195,7 @@ type LeaseChange struct {
 }
 
 // Commit publishes the commit index of a range with a published lease. A follower may apply up to this index and serve it
-// to its readers as soon as it receives this step's messages. So a read under the lease must wait until the leader has
+// to its readers as soon as it receives this step's messages. So a read may use the lease only after the leader has
 // applied the index too.
 type Commit struct {
 	Range base.RangeID

@@ -184,7 +184,8 @@ func (l *Loop) maybePromised(g *group) bool {
 }
 
 // withholdsVote reports whether to drop a vote request because of a promise. A candidate that campaigns at the leader's
-// request gets the vote, because that leader has relinquished its lease.
+// request gets the vote, because that leader has relinquished its lease. A replica whose own lease is lent, or may be,
+// votes for no candidate (lent.go).
 func (l *Loop) withholdsVote(g *group, m *Message) bool {
 	if g.lendable() || l.lent(g.id) {
 		return true
@@ -223,7 +224,7 @@ func (l *Loop) receiveFortifyMessage(g *group, m *Message) {
 		return
 	}
 	if m.Fortify.Kind == FortifyGrant {
-		l.onFortifyResponse(g, m)
+		l.onFortifyGrant(g, m)
 		return
 	}
 	if g = l.resolve(g, m); g != nil && m.Fortify.Kind == FortifyRequest {
@@ -231,10 +232,10 @@ func (l *Loop) receiveFortifyMessage(g *group, m *Message) {
 	}
 }
 
-// onFortifyResponse handles a follower's promise. If this replica no longer leads, or the follower was removed, then
+// onFortifyGrant handles a follower's promise. If this replica no longer leads, or the follower was removed, then
 // the earlier release may not have covered this promise. So it enqueues another one: a fortified follower has no
 // election timer.
-func (l *Loop) onFortifyResponse(g *group, m *Message) {
+func (l *Loop) onFortifyGrant(g *group, m *Message) {
 	if g == nil {
 		g = l.groupOrLoad(m.Range)
 	}

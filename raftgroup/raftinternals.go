@@ -17,7 +17,7 @@ import (
 // Some assumptions have no code of their own:
 //
 //   - A MsgStorageAppend has a term only if it contains a new HardState (Loop.emitAppend).
-//   - Raft replaces a conf change that it refuses by an empty entry, and reports no error (proposals.rejectUnappended).
+//   - Raft replaces a conf change that it refuses by an empty entry, and reports no error (Loop.rejectUnappended).
 //   - Raft calls Logger.Panicf if a leader's commit index is beyond the log (Loop.step, raftPanic).
 //   - A follower that is never ticked withholds its votes until ForgetLeader is called (Loop.recordContact).
 //
