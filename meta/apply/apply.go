@@ -39,7 +39,7 @@ type Replica struct {
 	bulk     *eval.BulkDeletes
 	intent   *kvpb.TxnIntent
 	records  *kvpb.TxnRecords     // nil if there are none
-	heads    *eval.LatestVersions // nil until UseCache or Apply
+	latest   *eval.LatestVersions // nil until UseCache or Apply
 
 	wantEvents, wantPrev bool
 }
@@ -103,10 +103,10 @@ func (r *Replica) WantEvents(events, prev bool) { r.wantEvents, r.wantPrev = eve
 
 // UseCache makes the replica keep the latest versions of its keys in a scope of a shared cache, instead of a small cache of its own. The scope must be
 // empty, or the Cache of a Replica with the same state.
-func (r *Replica) UseCache(keys versioncache.Scope) { r.heads = eval.NewLatestVersions(keys) }
+func (r *Replica) UseCache(keys versioncache.Scope) { r.latest = eval.NewLatestVersions(keys) }
 
 // Cache returns the scope that the replica uses. It requires an earlier call of UseCache or Apply.
-func (r *Replica) Cache() versioncache.Scope { return r.heads.Keys() }
+func (r *Replica) Cache() versioncache.Scope { return r.latest.Keys() }
 
 // Apply applies entries, which must directly follow the previous ones, and writes their effects to the indexed batch of a pass. Ranges can share a
 // pass and its engine iterator, which accounts for most of the cost of a single command. Only proposals of self get responses. After an
@@ -115,11 +115,11 @@ func (r *Replica) Apply(data *eval.Applier, entries []*raftpb.Entry, self base.N
 	*out = Result{Applied: raftgroup.Applied{Range: r.id}, Outcomes: out.Outcomes[:0]}
 	before := *r
 	mine := desc.ReplicaOn(r.desc, self)
-	if r.heads == nil {
+	if r.latest == nil {
 		r.UseCache(versioncache.New(0, 0).NewScope())
 	}
 	p := pass{Replica: r, batch: data.Batch(), data: data, self: self, out: out}
-	data.Remember(r.heads)
+	data.Remember(r.latest)
 	err := p.entries(entries)
 	data.Remember(nil) // the cache belongs to this range
 	if err != nil {

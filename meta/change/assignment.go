@@ -85,7 +85,7 @@ func (a *Assignment) withdraw(m *rangepb.Assignment, now base.Instant) {
 
 // Next returns the next step, or true if there is none. It leads to the assigned goal, or out of a joint configuration without one. The caller need
 // not report the step: the descriptor will show it.
-func (a *Assignment) Next(d *metapb.RangeDescriptor, o Observed, now base.Instant) (step Step, rest bool) {
+func (a *Assignment) Next(d *metapb.RangeDescriptor, o Observed, now base.Instant) (step Step, done bool) {
 	a.expire(d, now)
 	if !a.active {
 		return LeaveJoint(d, o)

@@ -91,7 +91,7 @@ func (s *Scheduler) Update(m *metapb.RangeDescriptor) {
 	if desc.ReplicaOn(m, r.leader) == nil {
 		s.setLeader(id, r, 0)
 	}
-	s.put(id)
+	s.updatePlanner(id)
 	s.due = true
 }
 
@@ -117,8 +117,8 @@ func (s *Scheduler) Forget(id base.RangeID) {
 // Ranges returns the known ranges in order.
 func (s *Scheduler) Ranges() []base.RangeID { return slices.Sorted(maps.Keys(s.ranges)) }
 
-// put passes a range to the planner.
-func (s *Scheduler) put(id base.RangeID) {
+// updatePlanner passes a range to the planner.
+func (s *Scheduler) updatePlanner(id base.RangeID) {
 	r := s.ranges[id]
 	if r == nil {
 		return
@@ -308,7 +308,7 @@ func (s *Scheduler) SetOperations(ops []*metapb.Operation) {
 	s.relocations, s.stopping = relocations, stopping
 	for _, ops := range []map[base.RangeID]*metapb.Operation{old, relocations} {
 		for _, id := range slices.Sorted(maps.Keys(ops)) {
-			s.put(id)
+			s.updatePlanner(id)
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(s.nodes)) {
@@ -340,7 +340,7 @@ func (s *Scheduler) OnReport(id base.NodeID, m *rangepb.ReportResponse, err erro
 	for _, ended := range m.Ended {
 		if r := s.ranges[base.RangeID(ended)]; r != nil && r.leader == id {
 			s.setLeader(r.id(), r, 0)
-			s.put(r.id())
+			s.updatePlanner(r.id())
 		}
 	}
 	for _, rep := range m.Ranges {
@@ -383,7 +383,7 @@ func (s *Scheduler) updateRange(by base.NodeID, m *rangepb.RangeReport) {
 		r.bytes = 0 // reports omit changes this small, so the sizes are not comparable
 	}
 	s.setLeader(id, r, by)
-	s.put(id)
+	s.updatePlanner(id)
 }
 
 // updateLoad takes over the reported load, unless it is lower than before and the leader is new. A new leader has counted only for a moment; its node would
@@ -400,7 +400,7 @@ func (s *Scheduler) applyPendingLoads() {
 	for ; n < len(s.pendingLoads) && s.pendingLoads[n].at <= s.now; n++ {
 		if r := s.ranges[s.pendingLoads[n].id]; r != nil && r.desc.Shard == nil && r.load != r.reportedLoad {
 			r.updateLoad(s.now)
-			s.put(s.pendingLoads[n].id)
+			s.updatePlanner(s.pendingLoads[n].id)
 		}
 	}
 	s.pendingLoads = slices.Delete(s.pendingLoads, 0, n)
@@ -425,6 +425,6 @@ func (s *Scheduler) setLeader(id base.RangeID, r *rangeInfo, by base.NodeID) {
 func (s *Scheduler) clearLeadersOn(n base.NodeID) {
 	for _, id := range slices.Sorted(maps.Keys(s.nodes[n].leads)) {
 		s.setLeader(id, s.ranges[id], 0)
-		s.put(id)
+		s.updatePlanner(id)
 	}
 }

@@ -24,7 +24,7 @@ type entry struct {
 	decision     allocator.Decision
 	op           uint64
 	since        base.Instant
-	moved        base.Instant             // time of the last progress
+	progressAt   base.Instant             // time of the last progress
 	seen         uint64                   // the generation seen last
 	reservations map[base.NodeID]*request // by node that receives a replica
 	assignment   request                  // to the range's leader
@@ -62,7 +62,7 @@ func (s *Scheduler) open(dec allocator.Decision) *entry {
 		return nil
 	}
 	s.seq++
-	e := &entry{id: dec.Range, keyspace: base.KeyspaceID(r.desc.KeyspaceId), seq: s.seq, decision: dec, since: s.now, moved: s.now, seen: r.desc.Generation,
+	e := &entry{id: dec.Range, keyspace: base.KeyspaceID(r.desc.KeyspaceId), seq: s.seq, decision: dec, since: s.now, progressAt: s.now, seen: r.desc.Generation,
 		reservations: make(map[base.NodeID]*request)}
 	for _, n := range dec.Adds {
 		if desc.ReplicaOn(r.desc, n) == nil || r.desc.Shard != nil { // the learner of a shard may still be copying, and may refuse
@@ -109,7 +109,6 @@ func (s *Scheduler) event(e *entry, kind EventKind, what string) {
 	s.events = append(s.events, ev)
 }
 
-// Describe returns the decision as text.
 // Describe returns the change that a decision makes, for operators.
 func Describe(dec *allocator.Decision) string {
 	var parts []string
@@ -158,7 +157,7 @@ func (s *Scheduler) advance(e *entry) {
 		return
 	}
 	if r.desc.Generation != e.seen {
-		e.seen, e.moved = r.desc.Generation, s.now
+		e.seen, e.progressAt = r.desc.Generation, s.now
 	}
 	if achieved(r.desc, &e.decision) && (e.decision.Leader == 0 || e.leaderDone || r.leader == e.decision.Leader) {
 		s.end(e, Done, Describe(&e.decision))
@@ -221,7 +220,7 @@ func (s *Scheduler) infeasible(e *entry, r *rangeInfo) string {
 	switch patience := DecidePatience + 2*r.copyTime; {
 	case e.assignment.last == 0 && s.now.Sub(e.since) >= reservePatience:
 		return s.unreserved(e, r)
-	case s.now.Sub(e.moved) >= patience:
+	case s.now.Sub(e.progressAt) >= patience:
 		return fmt.Sprintf("no progress for %s: %s", patience, s.waits(e))
 	}
 	return ""
@@ -252,7 +251,7 @@ func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
 		return desc.ShardPaused
 	}
 	for _, id := range e.decision.Voters {
-		if op := s.stopping[id]; op != 0 && !voted(r.desc, id) {
+		if op := s.stopping[id]; op != 0 && !isVoter(r.desc, id) {
 			return fmt.Sprintf("operation %d may stop %s", op, id)
 		}
 	}
@@ -260,7 +259,7 @@ func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
 		return ""
 	}
 	for _, id := range e.decision.Removes {
-		if n := s.nodes[id]; n == nil || !n.stays(e.decision.Goal) || !voted(r.desc, id) {
+		if n := s.nodes[id]; n == nil || !n.stays(e.decision.Goal) || !isVoter(r.desc, id) {
 			return ""
 		}
 	}
@@ -285,7 +284,7 @@ func (n *node) stays(g allocator.Goal) bool {
 func (s *Scheduler) reserve(e *entry, r *rangeInfo) {
 	for _, n := range slices.Sorted(maps.Keys(e.reservations)) {
 		a := e.reservations[n]
-		if s.now < a.next || voted(r.desc, n) {
+		if s.now < a.next || isVoter(r.desc, n) {
 			continue
 		}
 		a.sent(s.now, reserveRenew)
@@ -299,7 +298,8 @@ func (s *Scheduler) reserve(e *entry, r *rangeInfo) {
 // urgent reports whether the goal takes precedence over better placement.
 func urgent(g allocator.Goal) bool { return g >= allocator.GoalJoint && g <= allocator.GoalFactor }
 
-func voted(m *metapb.RangeDescriptor, n base.NodeID) bool {
+// isVoter reports whether the replica on n votes, and is not being removed.
+func isVoter(m *metapb.RangeDescriptor, n base.NodeID) bool {
 	rep := desc.ReplicaOn(m, n)
 	if rep == nil {
 		return false
@@ -371,7 +371,7 @@ func (s *Scheduler) onRefused(e *entry, n base.NodeID, reason string) {
 	reasons := map[base.NodeID]string{n: reason}
 	maps.Copy(reasons, s.refusals[e.id].reasons)
 	s.refusals[e.id] = refusals{s.now.Add(refusalLasts), reasons}
-	s.put(e.id)
+	s.updatePlanner(e.id)
 	if e.abandoned == nil {
 		s.abandon(e, fmt.Sprintf("%s refused the copy: %s", n, reason), 0)
 	}
@@ -401,7 +401,7 @@ func (s *Scheduler) OnAssigned(id base.RangeID, seq uint64, by base.NodeID, m *r
 			s.event(e, Assigned, fmt.Sprintf("accepted by %s", by))
 		}
 		if m.BytesSent > e.sent {
-			e.moved = now
+			e.progressAt = now
 		}
 		e.doing, e.waiting, e.leaderDone, e.sent, e.size = m.Doing, m.Waiting, m.Done, m.BytesSent, m.BytesTotal
 	case achieved(s.ranges[id].desc, &e.decision) && (e.decision.Leader == 0 || e.decision.Leader == by):

@@ -49,6 +49,6 @@ func (s *Scheduler) applyShardLoads() {
 		if r.updateLoad(s.now); r.load != r.reportedLoad {
 			s.holdShardLoad(id, 0)
 		}
-		s.put(id)
+		s.updatePlanner(id)
 	}
 }

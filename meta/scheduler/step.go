@@ -25,13 +25,13 @@ func (s *Scheduler) Step(now base.Instant) (out []Action, events []Event) {
 	for _, id := range slices.Sorted(maps.Keys(s.pauses)) {
 		if now >= s.pauses[id].until {
 			delete(s.pauses, id)
-			s.put(id)
+			s.updatePlanner(id)
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(s.refusals)) {
 		if now >= s.refusals[id].until {
 			delete(s.refusals, id)
-			s.put(id)
+			s.updatePlanner(id)
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(s.ledger)) {
@@ -79,7 +79,7 @@ func (s *Scheduler) plan() {
 		s.idleSince = s.now
 	}
 	s.reportBlocked()
-	s.guard()
+	s.abandonOnMassFailure()
 	for _, dec := range decisions {
 		if e := s.open(dec); e != nil {
 			s.advance(e)
@@ -87,8 +87,8 @@ func (s *Scheduler) plan() {
 	}
 }
 
-// guard abandons decisions without a first step if so many nodes fail that the planner would no longer make them.
-func (s *Scheduler) guard() {
+// abandonOnMassFailure abandons decisions without a first step if so many nodes fail that the planner would no longer make them.
+func (s *Scheduler) abandonOnMassFailure() {
 	for _, w := range s.withheld {
 		if !w.Guard {
 			continue
@@ -182,7 +182,7 @@ func (s *Scheduler) Wake() base.Instant {
 			at = min(at, e.assignment.next)
 		}
 		for n, a := range e.reservations {
-			if !voted(s.ranges[e.id].desc, n) {
+			if !isVoter(s.ranges[e.id].desc, n) {
 				at = min(at, a.next)
 			}
 		}

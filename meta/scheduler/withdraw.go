@@ -72,6 +72,6 @@ func (s *Scheduler) withdrawn(e *entry, by base.NodeID, m *rangepb.AssignRespons
 func (s *Scheduler) pauseRange(e *entry) {
 	if e.abandoned.rest > s.now {
 		s.pauses[e.id] = pause{e.abandoned.rest, fmt.Sprintf("%s was abandoned a moment ago: %s", Describe(&e.decision), e.abandoned.why)}
-		s.put(e.id)
+		s.updatePlanner(e.id)
 	}
 }

@@ -10,7 +10,7 @@ import (
 )
 
 // assign accepts a scheduler's assignment for a range that this node leads, and returns its progress. Renewing it is cheap.
-func (c *Controller) assign(id base.RangeID, d *rangepb.Assignment) *rangepb.AssignResponse {
+func (c *Controller) assign(id base.RangeID, req *rangepb.Assignment) *rangepb.AssignResponse {
 	view := c.store.View(id)
 	if view == nil {
 		return &rangepb.AssignResponse{Refused: "this node has no replica of the range"}
@@ -22,8 +22,8 @@ func (c *Controller) assign(id base.RangeID, d *rangepb.Assignment) *rangepb.Ass
 		c.assignments[id] = a
 	}
 	now := c.store.Now()
-	refused := a.Assign(d, view.Descriptor, now)
-	resp := a.Response(d, view.Descriptor, refused, now)
+	refused := a.Assign(req, view.Descriptor, now)
+	resp := a.Response(req, view.Descriptor, refused, now)
 	c.mu.Unlock()
 	if refused == "" && !resp.Done {
 		c.add(id)

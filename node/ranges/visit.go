@@ -141,14 +141,14 @@ func (c *Controller) visitLed(ctx context.Context, id base.RangeID, s *state, to
 		return false, err // a change of leader is reported
 	}
 	seen := c.observe(ctx, &st)
-	stepped, busy, err := c.step(ctx, s, &st, seen) // first, because it needs no other range
+	stepsDone, busy, err := c.step(ctx, s, &st, seen) // first, because it needs no other range
 	lagging := change.LaggingNodes(st.Descriptor, seen)
 	c.setLagging(id, len(lagging) > 0)
 	c.reports.Replicas(id, lagging, busy)
 	d := st.Descriptor
-	if !stepped {
+	if !stepsDone {
 		if v := c.store.View(id); v != nil && v.Descriptor.Generation > d.Generation {
-			d = v.Descriptor // as the step has left it
+			d = v.Descriptor // the step has changed it
 		}
 	}
 	if publishErr := c.publish(ctx, s, d); publishErr == nil {
@@ -165,7 +165,7 @@ func (c *Controller) visitLed(ctx context.Context, id base.RangeID, s *state, to
 	if todo.merge {
 		c.merge(ctx, id)
 	}
-	return done && stepped, err
+	return done && stepsDone, err
 }
 
 func (c *Controller) observe(ctx context.Context, st *raftgroup.Status) change.Observed {
