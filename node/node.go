@@ -199,7 +199,7 @@ func (n *Node) run() error {
 	if err != nil {
 		return err
 	}
-	former, _ := n.registry.Address(n.disk.Node()) // at which others knew this node last
+	former, _ := n.registry.Address(n.disk.Node()) // this node's address before this start
 	n.registry.Learn(joined.Nodes...)
 	if err := n.joiner.CheckAlone(n.ctx, former); err != nil {
 		return err
@@ -222,7 +222,7 @@ func (n *Node) run() error {
 func (n *Node) newMember() (*member, error) {
 	m, id, log, micros := &member{}, n.disk.Identity(), n.cfg.Logger, n.faults.unixMicros
 	self := n.disk.Node()
-	outdated := func(err error) { m.store.Fatal(err) } // nothing more is sent
+	outdated := func(err error) { m.store.Fatal(err) } // this store is an old copy: stop it before it sends anything else
 	var err error
 	m.transport, err = transport.NewGRPC(transport.GRPCConfig{
 		ClusterID: id.ClusterId, Node: self, Incarnation: n.disk.Incarnation(), Address: n.cfg.Advertise, Lineage: n.disk.Lineage(),
@@ -282,9 +282,9 @@ func (n *Node) newMember() (*member, error) {
 
 // startMember connects the parts, starts them, and lets the server use them.
 func (n *Node) startMember(m *member) error {
-	defer n.member.Store(m) // not before: Stop must not stop parts that are being started
+	defer n.member.Store(m) // last, so that Stop does not stop parts that are being started
 	observer := newEventObserver(m.events)
-	// These are the only calls that go up, and all parts exist by now.
+	// Callbacks from lower layers to higher ones. They are registered here, because all parts must exist first.
 	m.transport.Handle(&transport.Handlers{
 		Raft: m.store.HandleRaft, Support: m.store.HandleSupport, Snapshots: m.store.HandleSnapshot, Requests: m.router.ServeRequests,
 		Address: n.registry.LearnAddress, Peers: []transport.PeerObserver{m.store, m.ranges, observer}, Logger: n.cfg.Logger,
@@ -317,7 +317,7 @@ func (n *Node) startMember(m *member) error {
 	for _, part := range []interface{ Start() }{m.events, m.router, m.watches, m.leases, m.shards, m.ranges, m.members, m.authority, m.users, m.maintenance, m.placement, m.delivery} {
 		part.Start()
 	}
-	m.transport.Serve(n.server.Late()) // not before: a store that is loading would deny its replicas
+	m.transport.Serve(n.server.Late()) // after the store has started; until then it would report its replicas as absent
 	trustpb.RegisterTrustServer(n.server.Late(), trustService{m.authority, m.users})
 	n.server.Provide(server.Parts{
 		Router: m.router, Leases: m.leases, Watches: m.watches, Keyspaces: m.ranges.Keyspaces(), Members: tokenMembers{m.members, m.authority}, Maintenance: m.maintenance,

@@ -1,4 +1,4 @@
-// Command cairn is Cairn's single binary: the node, and the tools to inspect and manage a cluster. Each command has its own file, which defines
+// Command cairn is Cairn's single binary: the node, and the tools to inspect and manage a cluster. Files are named after the commands, and define
 // the flags and the output; the functionality is in the packages.
 package main
 

@@ -20,7 +20,7 @@ const (
 	watchTailsBytes = 128 << 20
 	// WatchEventBytes is the memory overhead of an event.
 	WatchEventBytes = 160
-	// watchPulls limits the pages of WatchPullBytes that a node requests in parallel for lagging watches. Pulls that wait for new events do not
+	// watchPulls limits the pages of changes that a node requests in parallel for lagging watches. Pulls that wait for new events do not
 	// count; there is one for each range followed remotely.
 	watchPulls = 16
 	// watchResolves limits the parallel lookups of ranges for waiting watches: enough that an unavailable range does not delay the others.

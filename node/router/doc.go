@@ -8,5 +8,5 @@
 // nodes are unary gRPC; OnLeader and Conn bring them to the right node.
 //
 // A request that certainly had no effect (no leader, wrong range, never sent) is repeated until the caller's context ends. A write that was sent but not
-// answered fails with base.Ambiguous and is never repeated here. Reads have no effect, so they are.
+// answered fails with base.Ambiguous and is never repeated here. An unanswered read is repeated.
 package router

@@ -29,7 +29,7 @@ const (
 	watchRevisionBytes = 16 << 20
 	// watchPullsAtOnce limits the pages that a node reads in parallel. Each uses a core, and the memory of two scans.
 	watchPullsAtOnce = 2
-	// watchClosesAtOnce limits the pending log entries by which a node closes ranges (see WatchCloseDelay), because many nodes may write to the same
+	// watchClosesAtOnce limits the pending log entries by which a node closes ranges (meta/watchhub/closing.go), because many nodes may write to the same
 	// ranges.
 	watchClosesAtOnce = 64
 )

@@ -21,7 +21,7 @@ type lateService struct {
 // errNotYet answers other nodes while this one is joining. They repeat the call later.
 var errNotYet = status.Error(codes.Unavailable, (&membership.Joining{Reason: "other nodes cannot connect yet"}).Error())
 
-// Reserve registers services that RegisterLate implements once the node is a member. gRPC takes no registrations after the server has started.
+// Reserve registers services whose implementations are passed to Late once the node is a member. gRPC takes no registrations after the server has started.
 func (s *Server) Reserve(descs ...*grpc.ServiceDesc) {
 	for _, desc := range descs {
 		late := &lateService{}

@@ -148,7 +148,7 @@ func (s *clusterService) hasReplica(ks base.KeyspaceID) bool {
 	return desc.ReplicaOn(s.cfg.node().Router.Where(ks, nil).Range, s.cfg.Identity().NodeID) != nil
 }
 
-// hopsHeader counts how often a request was forwarded. Two hops suffice: to a node with a replica, and to the leader known there.
+// hopsHeader counts how often a request was forwarded. It needs two hops: to a node with a replica, and to the leader known there. maxHops allows a spare one.
 const (
 	hopsHeader = "cairn-hops"
 	maxHops    = 3

@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// MayChange reports whether the replicas of a shard's range may change now. If not, it returns the reason. lagging lists the replicas whose data has not
+// MayChange returns in wait why the replicas of a shard's range must not change now, or "" if they may. lagging lists the replicas whose data has not
 // caught up, as the leader's storage sees it: they must not vote or lead yet.
 func (s *Shards) MayChange(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string) {
 	const notReady = "the shard's leader is not ready"
