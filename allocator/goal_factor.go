@@ -9,7 +9,7 @@ import "fmt"
 func (s *Snapshot) targetVoters(v *view) int {
 	could := v.voters.n + s.ableNodes
 	for _, n := range v.voters.slice() {
-		if s.nodes[n].able {
+		if x := &s.nodes[n]; x.able || !x.alive() || x.State == Leaving { // counted already, or about to need a replacement
 			could--
 		}
 	}

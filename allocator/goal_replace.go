@@ -4,7 +4,7 @@ import "fmt"
 
 // Replacement of voters on nodes that failed, left, have no record, or have been suspect for the placement's FailedAfter. The guards (guard.go) slow or
 // stop it. If no node can take a replica, lost voters are removed only if that makes the range safer: of five voters with two lost, three remain, and one
-// more may fail.
+// more may fail. A single voter is removed only if its node has left, and so cannot return.
 
 func (s *Snapshot) lostVoter(v *view) slot {
 	for _, n := range v.voters.slice() {
@@ -62,6 +62,9 @@ func planReplace(p *pass, v *view) (x *proposal, because reason) {
 	}
 	if because == reasonNoNode && lost.n >= 2 && !guarded {
 		return p.shrink(v, lost)
+	}
+	if out := lost.at[0]; because == reasonNoNode && lost.n == 1 && p.s.nodes[out].State == Left && v.voters.n > v.r.atLeast() {
+		return p.drop(v, GoalReplace, out, fmt.Sprintf("%s, no node can take its replica, and %d voters suffice", p.s.lostReason(out), v.voters.n-1))
 	}
 	return nil, because
 }
