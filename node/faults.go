@@ -27,14 +27,14 @@ type faults struct {
 	faultpb.UnimplementedFaultsServer
 	logger *slog.Logger
 	disk   *engine.DiskFaults          // nil: all requests are refused
-	clock  func() base.Instant         // nil: the machine's clock
+	clock  func() base.Instant         // of the store
 	skew   skew                        // of the store's clock
 	wall   skew                        // of the wall clock
 	store  atomic.Pointer[store.Store] // nil before the node has joined a cluster
 }
 
 func newFaults(cfg *Config) *faults {
-	f := &faults{logger: cfg.Logger}
+	f := &faults{logger: cfg.Logger, clock: store.Now}
 	if cfg.UnsafeTesting {
 		f.disk, f.clock = engine.NewDiskFaults(), f.skew.now
 		cfg.Logger.Warn("UNSAFE: any client can make the disk and the clock of this node fail (--unsafe-testing)")

@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -21,6 +22,7 @@ import (
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/meta/lending"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/console"
 	"github.com/cairndb/cairn/node/delivery"
@@ -52,7 +54,8 @@ type Node struct {
 	keyspaceByPort    map[int]string // keyspaces of these listeners, by port
 
 	disk      *store.Disk
-	diskBytes uint64 // size of the store's file system at the start; 0 if unknown
+	locked    base.Instant // when the store was locked
+	diskBytes uint64       // size of the store's file system at the start; 0 if unknown
 	registry  *membership.Registry
 	creds     *trust.Credentials
 	joiner    *membership.Joiner
@@ -120,6 +123,10 @@ func (n *Node) Start(ctx context.Context) error {
 		n.closeListeners()
 		return err
 	}
+	// A restarted node with agents requests no support at first, and would lose any leadership that it got. So it stays unreachable until then.
+	if n.disk.Incarnation() > 1 && slices.ContainsFunc(n.cfg.Shards, func(g shards.Group) bool { return g.Socket != "" }) {
+		<-time.After(n.locked.Add(lending.MaxLoan).Sub(n.faults.clock()))
+	}
 	n.running.Go(func() { n.creds.Run(n.ctx) })
 	n.running.Go(n.awaitReady)
 	for _, l := range n.listeners() {
@@ -153,6 +160,7 @@ func (n *Node) open() (err error) {
 			eng.Close()
 		}
 	}()
+	n.locked = n.faults.clock()
 	n.diskBytes = membership.DiskBytes(n.cfg.StoreDir)
 	if n.disk, err = store.OpenDisk(eng); err != nil {
 		return fmt.Errorf("the store in %s: %w", n.cfg.StoreDir, err)
@@ -232,7 +240,7 @@ func (n *Node) newMember() (*member, error) {
 		return nil, err
 	}
 	m.store, err = store.New(store.Config{
-		Engine: n.disk.Engine, Node: self, Incarnation: n.disk.Incarnation(), Seed: n.disk.Start().Id, Loops: n.cfg.Loops, Clock: n.faults.clock,
+		Engine: n.disk.Engine, Node: self, Incarnation: n.disk.Incarnation(), Seed: n.disk.Start().Id, Loops: n.cfg.Loops, Clock: n.faults.clock, Locked: n.locked,
 		SupportInterval: n.cfg.SupportInterval, SupportDuration: n.cfg.SupportDuration, ClusterVersion: base.ClusterVersion(id.ClusterVersion),
 		OnFatal: n.fail, Logger: log,
 	})
@@ -269,7 +277,7 @@ func (n *Node) newMember() (*member, error) {
 	m.placement = placement.New(placement.Config{Node: self, Events: m.events, Passes: m.passes, UnixMicros: micros, Logger: log}, m.store, m.router, m.members, m.shards)
 	m.delivery = n.newDelivery(m)
 	m.ops = ops.New(ops.Config{
-		Node: self, Cluster: ops.NewCluster(m.router, nodeStatus{m.members, m, self}), Store: opsStore{m.store, m.shards}, Status: n.server.Status,
+		Node: self, Cluster: ops.NewCluster(m.router, nodeStatus{m.members, m, self}), Store: opsStore{m.store, m.shards, m.transport.Peers}, Status: n.server.Status,
 		Targets: m.delivery.Targets, Tracer: n.tracer, Events: m.events, UnixMicros: micros, Logger: log,
 	})
 	m.console = n.newConsole(m)

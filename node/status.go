@@ -10,6 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/ops"
@@ -19,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/node/systable"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
+	"github.com/cairndb/cairn/transport"
 )
 
 // bootstrap implements server.Bootstrap.
@@ -77,10 +79,16 @@ func (n *Node) record() *metapb.NodeRecord {
 type opsStore struct {
 	*store.Store
 	shards *shards.Shards
+	peers  func() []transport.PeerStatus
 }
 
-// Transfer implements ops.Store.
+// Transfer implements ops.Store. It does nothing while the replica's node is unreachable, because clients would wait until the transfer times out.
 func (s opsStore) Transfer(id base.RangeID, to base.ReplicaID) {
+	st, _ := s.State(id)
+	node := base.NodeID(desc.Replica(st.Descriptor, to).GetNodeId())
+	if slices.ContainsFunc(s.peers(), func(p transport.PeerStatus) bool { return p.Node == node && !p.Up }) {
+		return
+	}
 	if !s.shards.HandOver(id, to) {
 		s.Store.Transfer(id, to)
 	}

@@ -68,6 +68,10 @@ func (c *cluster) replaceBinary(p, at *proc, exe string) {
 	p.exe = exe
 	p.start()
 	c.eventually(time.Minute, func() error {
+		// Version 0.1 hands shards over to a node that has no support yet.
+		if out, _ := run(time.Minute, "node", "matrix", "--host", p.addr); !strings.Contains(out, p.name) || regexp.MustCompile(`(?m)^db\d .* (no|\?)( |$)`).MatchString(out) {
+			return fmt.Errorf("not all nodes support each other:\n%s", out)
+		}
 		_, err := run(time.Minute, "node", "uncordon", p.name, "--host", p.addr)
 		return err
 	})
@@ -113,30 +117,15 @@ func (c *cluster) useWholeAPI(name string) {
 func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 	needQuietMachine(t)
 	previous := buildPrevious(t)
-	if out, err := buildShardKV(); err != nil {
-		t.Fatalf("build shardkv: %v\n%s", err, out)
-	}
-	c, addrs, sockets := &cluster{t: t}, freeAddrs(t, 11), shortDir(t)
-	for i, addr := range addrs[:5] {
-		name, endpoint := fmt.Sprint("db", i+1), addrs[5+i]
-		socket := filepath.Join(sockets, name)
-		c.background(shardKV(), fmt.Sprintf("serve --dir %s --listen %s --socket %s", dataDir(t), endpoint, socket))
-		p := newProc(t, name, addr, "--name", name, "--join", strings.Join(addrs[:5], ","), "--bootstrap-expect", "5", "--agent", "group=orders,socket="+socket+",endpoint="+endpoint)
-		p.exe = previous
-		p.start()
-		c.procs = append(c.procs, p)
-	}
-	c.waitReplicated(3)
+	c := startAgents(t, 5, previous)
 	c.awaitOutput(`(?s)(active +0\.1\.0.*){5}`, "status")
-	// A manual merge that a node of 0.1 drives has hung while the balancer moved both ranges.
+	// In 0.1, a manual merge hangs if the balancer moves the left range.
 	c.wantOutput("exit 0", "policy set balance=off")
 	c.wantOutput("exit 0", "shard-group create orders --shards 10 --wait")
 	loads := []*traffic{c.etcdTraffic(), c.databaseTraffic("orders", 4)}
-	for _, l := range loads {
-		// Two for each client, of thousands. Version 0.1 reports an unknown outcome if it forwards a write to a node that is just starting, and a hand-over
-		// to such a node has once stalled for more than a second (docs/upgrade.md). The other tests allow no failure.
-		l.allowed.Store(8)
-	}
+	// Version 0.1 reports an unknown outcome if it forwards a write of etcd's API to a node that is starting or stopping: two for each client, of thousands.
+	// No write to the database may fail.
+	loads[0].allowed.Store(8)
 
 	for i, p := range c.procs {
 		if c.replaceBinary(p, p, binary); i == 1 {
@@ -164,7 +153,7 @@ func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 	c.awaitOutput(`cluster version 0\.2 finalized`, "upgrade finalize")
 	c.setConfig("orders", "commit_delay: 1ms")
 	c.roll("5 of 5 nodes changed", "config rollout orders --stages 1 --settle 1ms --bake 3s") // and each node has learned the version
-	newcomer := newProc(t, "db6", addrs[10], "--join", addrs[1])
+	newcomer := newProc(t, "db6", freeAddrs(t, 1)[0], "--join", c.procs[1].addr)
 	c.procs[0].kill()
 	for p, want := range map[*proc]string{c.procs[0]: "written by a newer version", newcomer: "older than the cluster"} {
 		p.exe = previous

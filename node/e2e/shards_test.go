@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/meta/lending"
 )
 
 var buildShardKV = sync.OnceValues(func() ([]byte, error) {
@@ -43,6 +44,48 @@ func startDatabase(t *testing.T, groups ...string) *cluster {
 	c.waitReplicated(3)
 	c.awaitOutput(fmt.Sprintf(`(?s)(active.*){%d}`, n), "status")
 	return c
+}
+
+// startAgents starts the nodes db1, db2, … from a binary, each with the sample database in a process of its own, as the agent of the group orders.
+func startAgents(t *testing.T, n int, exe string) *cluster {
+	t.Helper()
+	if out, err := buildShardKV(); err != nil {
+		t.Fatalf("build shardkv: %v\n%s", err, out)
+	}
+	c, addrs, sockets := &cluster{t: t}, freeAddrs(t, 2*n), shortDir(t)
+	for i, addr := range addrs[:n] {
+		name, endpoint := fmt.Sprint("db", i+1), addrs[n+i]
+		socket := filepath.Join(sockets, name)
+		c.background(shardKV(), fmt.Sprintf("serve --dir %s --listen %s --socket %s", dataDir(t), endpoint, socket))
+		p := newProc(t, name, addr, "--name", name, "--join", strings.Join(addrs[:n], ","), "--bootstrap-expect", fmt.Sprint(n),
+			"--agent", "group=orders,socket="+socket+",endpoint="+endpoint)
+		p.exe = exe
+		p.start()
+		c.procs = append(c.procs, p)
+	}
+	c.waitReplicated(3)
+	return c
+}
+
+// A restarted node with an agent requests no support at first. A leader that it got then would have no lease, and its shard would fail over.
+func TestHandOverWaitsForRestartedNode(t *testing.T) {
+	t.Parallel()
+	c := startAgents(t, 3, binary)
+	c.awaitOutput(`(?s)(active.*){3}`, "status")
+	c.wantOutput("exit 0", "policy set balance=off")
+	c.wantOutput("exit 0", "shard-group create orders --shards 1 --wait")
+	c.awaitOutput("exit 0", "shard transfer orders/0 --to db1")
+	c.procs[2].term()
+	restarted := time.Now()
+	c.procs[2].start()
+	c.awaitOutput("exit 0", "shard transfer orders/0 --to db3")
+	for _, m := range regexp.MustCompile(`(?m)^(\S+) +db3 +leader-changed`).FindAllStringSubmatch(c.cairn("events", "--shard", "orders/0"), -1) {
+		at, err := time.Parse(time.RFC3339, m[1])
+		mustDo(t, err)
+		if after := at.Sub(restarted); after > 0 && after < lending.MaxLoan {
+			t.Errorf("db3 became the leader %s after its start, want at least %s", after, lending.MaxLoan)
+		}
+	}
 }
 
 // background runs a program until the test ends.

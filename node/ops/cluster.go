@@ -103,7 +103,7 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID)
 			if st.Descriptor.GetShard() != nil {
 				return status.Errorf(codes.Unavailable, "hand-over to %s timed out for %s: see the reason with cairn range show %[2]s", to, id)
 			}
-			return status.Errorf(codes.Unavailable, "transfer of leadership to %s timed out for %s: its replica may be behind; check with cairn range why %[2]s", to, id)
+			return status.Errorf(codes.Unavailable, "transfer of leadership to %s timed out for %s: the node may be down, or its replica behind; check with cairn range why %[2]s", to, id)
 		}
 	}
 }

@@ -32,7 +32,7 @@ type Lender struct {
 func (s *Store) NewLender(group string) *Lender {
 	all := &s.supports.lenders
 	if s.cfg.Incarnation > 1 {
-		all.inherited = s.Now().Add(lending.MaxLoan)
+		all.inherited = s.cfg.Locked.Add(lending.MaxLoan)
 	}
 	all.byGroup[group] = &Lender{s: s, due: make(chan struct{}, 1), core: lending.New()}
 	return all.byGroup[group]

@@ -36,6 +36,8 @@ type Config struct {
 	Logger      *slog.Logger
 	// Clock is the node's monotonic clock, used for deadlines and timers. The default is Now.
 	Clock func() base.Instant
+	// Locked is the time of Clock at which this process had locked the engine, so that no earlier one was left. The default is the time of New.
+	Locked base.Instant
 	// HibernateAfter is the time without activity after which a replica hibernates.
 	HibernateAfter time.Duration
 	// This node requests support from its peers every SupportInterval, for SupportDuration.
@@ -75,6 +77,9 @@ func (c *Config) EnsureDefaults() {
 	}
 	if c.Clock == nil {
 		c.Clock = Now
+	}
+	if c.Locked == 0 {
+		c.Locked = c.Clock()
 	}
 	if c.OnFatal == nil {
 		c.OnFatal = func(error) {}
