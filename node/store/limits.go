@@ -23,6 +23,9 @@ const (
 	// PageBytes limits a page of a long read, in memory and between nodes. With one more pair of maximum size, it is well below MaxFrameBytes and a
 	// client's 4 MiB. The fixed cost of a page is then below 1 %.
 	PageBytes = 1 << 20
+	// splitKeyBytes limits a key at which a client's range splits by size. Descriptors carry such keys into the index, the reports and the status,
+	// which all keyspaces share, and which are paged by number: 1,000 descriptors must fit into a frame.
+	splitKeyBytes = 1 << 10
 	// createBatch limits the new replicas that share a sync, during which no other replica is created or destroyed.
 	createBatch = 256
 	// LoadInterval is the interval at which a node evaluates the rates of active ranges.

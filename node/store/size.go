@@ -51,6 +51,7 @@ const sampleBytes = 64 << 10
 var errNoKey = errors.New("not a data key")
 
 // FindSplitKey returns a key that splits the range into two parts of similar size, or nil if only the first key could be one. It reads the whole range.
+// Clients' keys that agree in their first splitKeyBytes stay in one range.
 func (s *Store) FindSplitKey(ctx context.Context, d *metapb.RangeDescriptor) ([]byte, error) {
 	ks := base.KeyspaceID(d.KeyspaceId)
 	span := keys.DataSpan(ks, d.Start, d.End)
@@ -92,9 +93,26 @@ func (s *Store) FindSplitKey(ctx context.Context, d *metapb.RangeDescriptor) ([]
 	for at < len(samples)-1 && samples[at].upTo < total/2 {
 		at++
 	}
-	_, key, _, ok := keys.DecodeData(nil, samples[at].key)
+	first, err := splitKeyAt(samples[0].key)
+	if err != nil {
+		return nil, err
+	}
+	for _, sample := range samples[at:] {
+		if key, err := splitKeyAt(sample.key); err != nil || !bytes.Equal(key, first) {
+			return key, err
+		}
+	}
+	return nil, nil
+}
+
+// splitKeyAt returns the key of an engine key. It shortens that of a client, because a split key need not exist.
+func splitKeyAt(engineKey []byte) ([]byte, error) {
+	ks, key, _, ok := keys.DecodeData(nil, engineKey)
 	if !ok {
-		return nil, &base.Corruption{Where: keys.Pretty(samples[at].key), Cause: errNoKey}
+		return nil, &base.Corruption{Where: keys.Pretty(engineKey), Cause: errNoKey}
+	}
+	if ks >= base.KeyspaceDefault && len(key) > splitKeyBytes {
+		key = key[:splitKeyBytes]
 	}
 	return key, nil
 }
