@@ -6,6 +6,8 @@ import "time"
 const (
 	// maxRealmBytes keeps a realm in one write. It is enough for about 8,000 users with passwords.
 	maxRealmBytes = 1 << 20
+	// maxUserGrants limits the grants of a realm, counted once for each user that has their role. Every node keeps and sorts that many: up to 30 MB.
+	maxUserGrants = 250_000
 	// maxNameBytes limits the names of users and roles, which appear in tokens and events.
 	maxNameBytes = 256
 	// refreshInterval is how soon a node notices a change that it was not reachable for. Each check is one read of `sys`.

@@ -209,8 +209,8 @@ func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm)
 		if proto.Equal(before, r.Realm) {
 			break
 		}
-		if size := proto.Size(r.Realm); size > maxRealmBytes && size > proto.Size(before) {
-			return status.Errorf(codes.FailedPrecondition, "etcdserver: the users and roles of a keyspace may take at most %d bytes", maxRealmBytes)
+		if err := checkGrowth(before, r.Realm); err != nil {
+			return err
 		}
 		if err := systable.RequireVersion(ctx, s.cfg.Sys, base.VersionSecurity); err != nil {
 			return err
@@ -232,6 +232,28 @@ func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm)
 		return &base.Ambiguous{Cause: err}
 	}
 	return nil
+}
+
+// checkGrowth refuses a change that makes a realm grow beyond a limit. A realm that is beyond it already may shrink.
+func checkGrowth(before, after *accesspb.Realm) error {
+	if size := proto.Size(after); size > maxRealmBytes && size > proto.Size(before) {
+		return status.Errorf(codes.FailedPrecondition, "etcdserver: the users and roles of a keyspace may take at most %d bytes", maxRealmBytes)
+	}
+	if n := userGrants(after); n > maxUserGrants && n > userGrants(before) {
+		return status.Errorf(codes.FailedPrecondition,
+			"etcdserver: the users of a keyspace may have at most %d permissions together: grant prefixes instead of single keys", maxUserGrants)
+	}
+	return nil
+}
+
+// userGrants counts each grant once for every user that has its role.
+func userGrants(r *accesspb.Realm) (n int) {
+	for _, u := range r.Users {
+		for _, role := range u.Roles {
+			n += len(findRole(r, role).GetGrants())
+		}
+	}
+	return n
 }
 
 // EndTokens replaces the keys that sign the tokens of all users. Their clients log in again.

@@ -3,11 +3,15 @@ package auth
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"path/filepath"
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -70,5 +74,45 @@ func TestChangeReachesAllNodes(t *testing.T) {
 	must(t, stores[3].refresh(c.Context()))
 	if !knows(3, "second") {
 		t.Error("a node has not caught up with a change that it missed")
+	}
+}
+
+// A realm far below maxRealmBytes could otherwise expand to gigabytes of rules on every node.
+func TestGrantsOfAllUsersAreLimited(t *testing.T) {
+	var s *Store
+	c := routertest.New(t, 1, func(n *routertest.Node) {
+		s = NewStore(StoreConfig{Guard: guardWith(), Sys: n.Router, Conn: n.Conn, Logger: slog.New(slog.DiscardHandler), RolesFile: filepath.Join(t.TempDir(), "roles")})
+	})
+	const grants = 500
+	full := Realm{&accesspb.Realm{}}
+	must(t, full.AddRole("wide"))
+	for i := range grants {
+		must(t, full.GrantKeys("wide", &accesspb.Grant{Key: fmt.Append(nil, i), Read: true}))
+	}
+	addUser := func(r Realm, name string) error { return errors.Join(r.AddUser(name, nil), r.GrantRole(name, "wide")) }
+	for i := range maxUserGrants/grants + 2 { // two too many, as an earlier version may have stored them
+		must(t, addUser(full, fmt.Sprint(i)))
+	}
+	for key, value := range map[string][]byte{
+		string(systable.ClusterVersionKey()):            []byte(base.VersionSecurity.String()),
+		string(systable.RealmKey(base.KeyspaceDefault)): routertest.Encode(full.Realm),
+	} {
+		_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, key, string(value))
+		must(t, err)
+	}
+	for _, step := range []struct {
+		name string
+		edit func(Realm) error
+		want codes.Code
+	}{
+		{"delete a user above the limit", func(r Realm) error { return r.DeleteUser("0") }, codes.OK},
+		{"add a user above the limit", func(r Realm) error { return addUser(r, "new") }, codes.FailedPrecondition},
+		{"delete two users", func(r Realm) error { return errors.Join(r.DeleteUser("1"), r.DeleteUser("2")) }, codes.OK},
+		{"add a user up to the limit", func(r Realm) error { return addUser(r, "new") }, codes.OK},
+		{"add a grant at the limit", func(r Realm) error { return r.GrantKeys("wide", &accesspb.Grant{Key: []byte("k")}) }, codes.FailedPrecondition},
+	} {
+		if err := s.Change(c.Context(), base.KeyspaceDefault, step.edit); status.Code(err) != step.want {
+			t.Fatalf("%s: got %v, want %v", step.name, err, step.want)
+		}
 	}
 }
