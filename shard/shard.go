@@ -64,7 +64,7 @@ type Copy struct {
 	Generation uint64
 	// Lost reports that the node had a copy, which has disappeared, so the new one lacks writes that it has acknowledged. Only the Follow that creates the new
 	// copy has it set: store it durably. Fence must then fail until the copy has learned a leader's position, and return that position with Whole unset until
-	// the copy has reached it.
+	// the copy has reached it. A Fence that fails for this reason may accept its epoch, but does not have to: Cairn does not count the copy as fenced.
 	Lost bool
 	// Leads reports whether the copy may serve clients at Epoch now. It reads a clock and sends no message. Check it before each write, and before and after
 	// each read: Cairn balances the load by the number of checks. It is false until Lead has returned, and on a follower.
