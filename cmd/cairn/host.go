@@ -65,8 +65,10 @@ func defaultHost(e env) *hostFlag {
 }
 
 // hasLocalNode reports whether this Unix user can see the admin socket in usualStore.
-func hasLocalNode() bool {
-	_, err := os.Stat(filepath.Join(usualStore, node.AdminSocket))
+func hasLocalNode() bool { return hasAdminSocket(usualStore) }
+
+func hasAdminSocket(store string) bool {
+	_, err := os.Stat(filepath.Join(store, node.AdminSocket))
 	return err == nil
 }
 
@@ -81,9 +83,15 @@ func (h *hostFlag) orLocalAdmin() string {
 // at returns the flag for another node, with the same certificates.
 func (h *hostFlag) at(address string) *hostFlag { return &hostFlag{address: address, certs: h.certs} }
 
-// isStore reports whether --host is the path of a store directory.
+// isStore reports whether --host is the path of a store directory. A single word may be a host without its port, so it is a store only if it has an admin socket.
 func (h *hostFlag) isStore() bool {
-	return strings.HasPrefix(h.address, "/") || strings.HasPrefix(h.address, ".")
+	switch {
+	case strings.HasPrefix(h.address, "/") || strings.HasPrefix(h.address, "."):
+		return true
+	case h.address == "" || strings.Contains(h.address, ":"):
+		return false
+	}
+	return strings.Contains(h.address, "/") || hasAdminSocket(h.address)
 }
 
 // dial connects to the node. If the node is unreachable, the first call reports it.
