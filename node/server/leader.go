@@ -38,6 +38,24 @@ func (s *Server) checkLeader(ctx context.Context, req any) error {
 	return nil
 }
 
+// awaitLeader refuses a new watch stream if a keyspace with one range has no leader for an election timeout. It waits because etcd's client never retries
+// that refusal, and reopens its watches just when a stopping node hands over the range.
+func (s *Server) awaitLeader(ctx context.Context, ks base.KeyspaceID) error {
+	for ticks := 0; !s.cfg.hasLeader(ks, nil); ticks++ {
+		if ticks == raftgroup.ElectionTicks {
+			return rpctypes.ErrGRPCNoLeader
+		}
+		select {
+		case <-time.After(raftgroup.TickInterval):
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-s.ending:
+			return base.ErrStopped
+		}
+	}
+	return nil
+}
+
 // leaderKey returns a key of the range that a request needs a leader of; nil if the request names none.
 func leaderKey(req any) []byte {
 	switch r := req.(type) {

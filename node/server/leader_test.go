@@ -2,6 +2,7 @@ package server
 
 import (
 	"context"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -183,5 +184,37 @@ func TestRequestOverManyRangesLastsUntilDeadline(t *testing.T) {
 		if err := call(t.Context()); !sameStatus(err, rpctypes.ErrGRPCTimeout) {
 			t.Errorf("%s without a deadline: got %v, want %v", method, err, rpctypes.ErrGRPCTimeout)
 		}
+	}
+}
+
+// TestNewWatchOutlastsLeaderChange: a node that stops hands over its ranges just when its clients reopen their watches elsewhere. etcd's client never
+// retries a watch that was refused for want of a leader.
+func TestNewWatchOutlastsLeaderChange(t *testing.T) {
+	for name, elected := range map[string]bool{"a leader is elected": true, "none is elected": false} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			var looks atomic.Int32
+			n := newFakeNode()
+			n.streams = make(chan *fakeStream, 1)
+			n.noLeader = func(base.KeyspaceID, []byte) bool { return looks.Add(1) <= 4 || !elected } // opening a stream takes more than one look
+			stream, err := pb.NewWatchClient(serveFake(t, n)).Watch(requireLeader(t.Context()))
+			if err != nil {
+				t.Fatal(err)
+			}
+			ended := make(chan error, 1)
+			go func() { _, err := stream.Recv(); ended <- err }()
+			select {
+			case <-n.streams:
+				if !elected {
+					t.Errorf("got an open stream, want %v", rpctypes.ErrGRPCNoLeader)
+				}
+			case err := <-ended:
+				if elected {
+					t.Errorf("got %v, want an open stream", err)
+				} else if !isNoLeader(err) {
+					t.Errorf("got %v, want %v", err, rpctypes.ErrGRPCNoLeader)
+				}
+			}
+		})
 	}
 }

@@ -37,8 +37,10 @@ func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb
 	cfg := s.s.cfg
 	ks := cfg.keyspace(ctx)
 	w := &watchStream{s: s.s, stream: stream, pass: passOf(ctx), ks: ks, ended: make(chan struct{}), roomFreed: make(chan struct{}, 1), leader: requiresLeader(ctx)}
-	if w.leader && !cfg.splits(ks) && !cfg.hasLeader(ks, nil) {
-		return rpctypes.ErrGRPCNoLeader
+	if w.leader && !cfg.splits(ks) {
+		if err := s.s.awaitLeader(ctx, ks); err != nil {
+			return err
+		}
 	}
 	var err error
 	if w.nodeStream, err = cfg.node().Watches.Open(w); err != nil {
