@@ -156,6 +156,9 @@ func (s *sink) counter(name, help string, value uint64, labels ...string) {
 
 func (s *sink) histogram(name, help string, t histogram.Totals, labels ...string) {
 	names, values := split(labels)
+	if t.Below == nil { // buckets that appear later than +Inf would falsify quantiles
+		t = new(histogram.Histogram).Totals()
+	}
 	below := make(map[float64]uint64, len(t.Below))
 	for d, n := range t.Below {
 		below[d.Seconds()] = n

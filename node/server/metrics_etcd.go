@@ -20,6 +20,7 @@ func (s *sink) etcd(m *Member) {
 	s.histogram("etcd_disk_backend_commit_duration_seconds", "Latency of writing applied entries to the storage engine.", m.Commits)
 	s.gauge("etcd_mvcc_db_total_size_in_bytes", "Size of the store on disk; same as cairn_store_bytes.", float64(m.Store.GetDiskBytes()))
 	s.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "Size of live data in the store, without deleted and overwritten entries.", float64(m.LiveBytes))
+	s.gauge("etcd_debugging_mvcc_db_total_size_in_bytes", "Same as etcd_mvcc_db_total_size_in_bytes, for the dashboard of etcd 3.4.", float64(m.Store.GetDiskBytes()))
 	s.gauge("etcd_debugging_mvcc_watcher_total", "Watches; same as cairn_watches.", float64(m.Watches))
 	s.gauge("etcd_debugging_mvcc_watch_stream_total", "Watch streams; same as cairn_watch_streams.", float64(m.WatchStreams))
 	for _, p := range m.Peers {

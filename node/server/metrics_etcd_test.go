@@ -16,6 +16,7 @@ var mixinMetrics = []string{
 	"etcd_network_peer_sent_failures_total", "etcd_server_has_leader", "etcd_server_leader_changes_seen_total", "etcd_server_proposals_failed_total",
 	"etcd_server_quota_backend_bytes", "grpc_server_handled_total", "grpc_server_handling_seconds", "grpc_server_started_total",
 	"process_resident_memory_bytes",
+	"etcd_debugging_mvcc_db_total_size_in_bytes", // in the dashboard of etcd 3.4
 }
 
 // TestEtcdMetrics compares the served metrics with docs/etcd-metrics.md, and with those that etcd's alerts and dashboard use.
@@ -63,5 +64,14 @@ func TestNoQuotaMetricWithoutQuota(t *testing.T) {
 	r.Member.Quota = 0
 	if page := scrape(t, func() *Reading { return r }); strings.Contains(page, "etcd_server_quota_backend_bytes") {
 		t.Error("etcd_server_quota_backend_bytes is served without a quota")
+	}
+}
+
+// TestEmptyHistogramHasAllBuckets: if the bucket +Inf appeared a scrape before the others, its rate would be higher, and every p99 the largest bound.
+func TestEmptyHistogramHasAllBuckets(t *testing.T) {
+	page := scrape(t, testReading)
+	const bucket = `etcd_network_peer_round_trip_time_seconds_bucket{To=`
+	if got, want := strings.Count(page, bucket+`"2"`), strings.Count(page, bucket+`"1e"`); got != want || want < 2 {
+		t.Errorf("a peer without round trips has %d buckets, want %d, like the other", got, want)
 	}
 }
