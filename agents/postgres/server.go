@@ -65,12 +65,17 @@ func (s server) owns(pid int, dir string) bool {
 		target, _ := os.Readlink(fmt.Sprintf("/proc/%d/%s", pid, name)) // fails for other users' processes, and for zombies
 		return strings.TrimSuffix(target, " (deleted)")
 	}
-	if link("cwd") != dir || filepath.Base(link("exe")) != "postgres" {
-		return false
-	}
-	// In a container, the same path may name another directory.
+	return link("cwd") == dir && filepath.Base(link("exe")) == "postgres" && sharesDir(pid, dir)
+}
+
+// sharesDir reports whether a path names the same directory for a process as for the agent, which it may not in a container. If both lack the directory, its
+// parent decides.
+func sharesDir(pid int, dir string) bool {
 	ours, err := os.Stat(dir)
 	theirs, theirErr := os.Stat(fmt.Sprintf("/proc/%d/root%s", pid, dir))
+	if missing, theirsMissing := os.IsNotExist(err), os.IsNotExist(theirErr); missing || theirsMissing {
+		return missing && theirsMissing && sharesDir(pid, filepath.Dir(dir)) // ends at the agent's root, which exists
+	}
 	return err != nil || theirErr != nil || os.SameFile(ours, theirs)
 }
 

@@ -139,6 +139,43 @@ func TestServerInContainerWithSamePathIsNotOwned(t *testing.T) {
 	}
 }
 
+func TestServerWithoutDataDirectoryOwnsOnlyItsOwnProcesses(t *testing.T) {
+	const container = "mount -t tmpfs tmpfs $1; "
+	for _, c := range []struct {
+		before, after string // the process creates the data directory between them
+		ours          bool   // the agent has a data directory
+		want          int
+	}{
+		{before: "", after: "rmdir $1/data; ", want: 1},
+		{before: container, want: 0},
+		{before: container, after: "rmdir $1/data; ", want: 0},
+		{before: container, after: "rmdir $1/data; ", ours: true, want: 0},
+	} {
+		parent := t.TempDir()
+		s := server{data: filepath.Join(parent, "data")}
+		if c.ours {
+			if err := os.Mkdir(s.data, 0o700); err != nil {
+				t.Fatal(err)
+			}
+		}
+		script := c.before + "cp /bin/sh $0; mkdir $1/data; cd $1/data; " + c.after + `exec $0 -c 'echo ready; read line'`
+		cmd := exec.Command("unshare", "--mount", "sh", "-ec", script, filepath.Join(t.TempDir(), "postgres"), parent)
+		stdin, _ := cmd.StdinPipe()
+		stdout, _ := cmd.StdoutPipe()
+		if err := cmd.Start(); err != nil {
+			t.Skip(err)
+		}
+		_, err := fmt.Fscanln(stdout, new(string))
+		got := len(s.processes())
+		_, _ = stdin.Close(), cmd.Wait()
+		if err != nil {
+			t.Skip("needs the right to mount")
+		} else if got != c.want {
+			t.Errorf("%+v: the server has %d processes", c, got)
+		}
+	}
+}
+
 const validConfig = "directory: pg\nlisten: db1:5432\npassword_file: password\nbin_dir: /opt/pg\n"
 
 func TestConfigErrorsNameTheKey(t *testing.T) {
