@@ -15,6 +15,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/membership"
 )
 
@@ -81,7 +82,28 @@ func collectStatus(ctx context.Context, cl clusterpb.ClusterClient, ranges bool)
 	d.took = time.Since(start)
 	wg.Wait()
 	d.ranges = cmp.Or(withRanges, d.status).GetRanges()
+	d.shards = listSmallGroups(ctx, cl, d.status)
 	return d, err
+}
+
+// listSmallGroups returns the shards of as many groups as inspectedShards allows. It returns none while a member is unreachable, because each request would
+// wait for that node.
+func listSmallGroups(ctx context.Context, cl clusterpb.ClusterClient, status *clusterpb.StatusResponse) (lists []*clusterpb.ListShardsResponse) {
+	for _, n := range status.GetNodes() {
+		if !n.Reachable && !liveness.IsFinal(n.Node.GetState()) {
+			return nil
+		}
+	}
+	left := uint32(inspectedShards)
+	for _, g := range status.GetShardGroups() {
+		if n := g.Record.GetShardGroup().GetShards(); n <= left {
+			left -= n
+			if list, err := cl.ListShards(context.WithValue(ctx, noNotice{}, true), &clusterpb.ListShardsRequest{Group: g.Record.GetName(), Limit: n}); err == nil {
+				lists = append(lists, list)
+			}
+		}
+	}
+	return lists
 }
 
 // quorumInDoubt reports whether the health of the nodes is missing, or more than one node is down.

@@ -18,6 +18,8 @@ const (
 	fullDiskPercent = 80
 	// shownProblems limits the problems in the table. JSON has all.
 	shownProblems = 10
+	// inspectedShards limits the shards whose copies are asked for warnings. Groups that exceed it are left to cairn shard show.
+	inspectedShards = 32
 )
 
 // problemView is something that needs an operator. The texts are for people, and may change.
@@ -29,9 +31,10 @@ type problemView struct {
 // diagnosis derives problems from the responses that cairn status collects.
 type diagnosis struct {
 	status  *clusterpb.StatusResponse
-	members *clusterpb.ListNodesResponse // nil: unknown
-	ranges  []*clusterpb.RangeEntry      // empty: unknown
-	took    time.Duration                // by the status request
+	members *clusterpb.ListNodesResponse    // nil: unknown
+	ranges  []*clusterpb.RangeEntry         // empty: unknown
+	shards  []*clusterpb.ListShardsResponse // of some groups
+	took    time.Duration                   // by the status request
 
 	names     *nodeDirectory
 	reachable map[uint64]bool
@@ -44,7 +47,7 @@ func (d diagnosis) diagnose() []problemView {
 	for _, n := range d.status.Nodes {
 		d.reachable[n.Node.NodeId] = n.Reachable
 	}
-	for _, check := range []func(){d.checkQuorum, d.checkAlarms, d.checkNodes, d.checkDatabases, d.checkHealth, d.checkLinks, d.checkClocks} {
+	for _, check := range []func(){d.checkQuorum, d.checkAlarms, d.checkNodes, d.checkDatabases, d.checkHealth, d.checkLinks, d.checkClocks, d.checkCopies} {
 		check()
 	}
 	return d.problems
@@ -130,7 +133,7 @@ func (d *diagnosis) checkDatabases() {
 	}
 	for _, n := range d.status.Nodes {
 		if problem := n.Report.GetProblem(); problem != "" && !d.isDetached(n.Node.NodeId) {
-			d.add("read the log of the database", "the database on %s is not healthy: %s", d.names.name(n.Node.NodeId), problem)
+			d.add("read the warnings of its copies (cairn shard show), or the log of the database", "the database on %s is not healthy: %s", d.names.name(n.Node.NodeId), problem)
 		}
 	}
 }
@@ -192,6 +195,20 @@ func (d *diagnosis) checkClocks() {
 		}
 		d.add("set it (NTP). Leases and consistency do not depend on it; event times, certificates and compaction do",
 			"the clock of %s is %s %s the others", d.names.name(id), wrong[id].Abs(), direction)
+	}
+}
+
+// checkCopies reports the warnings of the databases, such as a full disk that is not the store's.
+func (d *diagnosis) checkCopies() {
+	for _, list := range d.shards {
+		for _, st := range list.GetShards() {
+			name := fmt.Sprintf("%s/%d", list.Group.GetRecord().GetName(), st.Shard)
+			for _, c := range st.Copies {
+				for _, warning := range c.Warnings {
+					d.add("cairn shard show "+name, "%s on %s: %s", name, d.names.name(c.NodeId), warning)
+				}
+			}
+		}
 	}
 }
 

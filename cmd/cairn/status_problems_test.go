@@ -52,6 +52,10 @@ func TestStatusNamesCause(t *testing.T) {
 		},
 			"no reachable leader for 1 of 3 shards of orders; the database of orders is not attached on db2, although Cairn runs there"},
 		{func(d *diagnosis) { d.status.Nodes[1].Report = &metapb.NodeReport{Problem: "read-only"} }, "the database on db2 is not healthy: read-only"},
+		{func(d *diagnosis) {
+			st := &clusterpb.ShardStatus{Shard: 1, Copies: []*clusterpb.CopyStatus{{NodeId: 1}, {NodeId: 2, Warnings: []string{"the disk is almost full"}}}}
+			d.shards = []*clusterpb.ListShardsResponse{{Group: d.status.ShardGroups[0], Shards: []*clusterpb.ShardStatus{st}}}
+		}, "orders/1 on db2: the disk is almost full"},
 		{func(d *diagnosis) { d.members.Nodes[1].Health.Load.DiskUsed = 82 }, "the disk of db2 was 82% full at its last heartbeat"},
 		{func(d *diagnosis) { d.members.Nodes[1].Health.Slow = "disk syncs take 1s" }, "db2 is slow: disk syncs take 1s"},
 		{func(d *diagnosis) { d.status.Nodes[0].Supports[0].Promised = false }, "db2 is not heard by db1"},
