@@ -133,5 +133,5 @@ func (c *services) checkUnused(ctx context.Context, name string) error {
 		return nil
 	}
 	return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("shard group %s is in use, at %.1f requests per second", name, rate),
-		Instead: "stop its clients and wait a minute, or add --force"}
+		Instead: "stop its clients and wait a minute, or add --force. PostgreSQL always needs --force, because it counts the queries of its agent"}
 }
