@@ -33,7 +33,8 @@ func (c *Credentials) AcceptPlain(raw net.Conn) error {
 // After an error the caller of AcceptTLS must close raw.
 func (c *Credentials) AcceptTLS(ctx context.Context, raw net.Conn) (conn *tls.Conn, who caller.Caller, err error) {
 	defer func() {
-		if err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) { // probes of load balancers, and the end of this node
+		// Probes of load balancers, the end of this node, and the start of its cluster are no reason to complain.
+		if err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) && err != errNoTokensYet {
 			c.complain(raw, err)
 		}
 	}()

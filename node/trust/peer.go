@@ -29,6 +29,8 @@ import (
 // peerProtocol selects this protocol by ALPN, and labels the keying material of the proofs.
 const peerProtocol = "cairn-peer/1"
 
+var errNoTokensYet = errors.New("this node has not read the cluster's tokens yet")
+
 // peerConfig returns the configuration for both ends. Package tls verifies that the peer owns the key of its certificate; identify does the rest.
 func (v *view) peerConfig() *tls.Config {
 	return &tls.Config{
@@ -108,6 +110,8 @@ func (c *Credentials) answer(conn *tls.Conn) (identity, error) {
 		err = c.check(id)
 	case verdict.Proof != nil:
 		id, err = joiner(verdict.TokenId, state), nil
+	case len(greeting.Proofs) > 0 && c.self() != 0 && c.view.Load().state.Trust == nil:
+		return id, errNoTokensYet // without a verdict, because the token may be valid
 	case len(greeting.Proofs) > 0:
 		err = pki.ErrToken
 	}

@@ -237,6 +237,11 @@ func TestNodes(t *testing.T) {
 	token := pki.NewToken()
 	joiner := newNode(t, 0, nil, Options{Token: token.Text()})
 	want("unknown token", joiner, n1, "the join token is wrong")
+	founder := newNode(t, 1, ca, Options{})
+	founder.set(func(v *view) { v.state.Trust = nil })
+	if _, _, _, err := founder.connect(t, joiner.dial); err == nil || errors.Is(err, pki.ErrToken) || founder.log.Len() > 0 {
+		t.Errorf("at a founder without tokens: got error %v, log %q; want no blame on the token", err, &founder.log)
+	}
 	n1.openToken(token)
 	want("token", joiner, n1, "token "+token.ID)
 	want("a member never takes a token holder for a node", n1, joiner, "not a known node")
