@@ -25,7 +25,8 @@ crash() { signal KILL "$@"; await stopped "$@"; }
 stop() { signal TERM "$@"; await stopped "$@" || crash "$@"; }
 start() {
 	local program=$([ "$2" = cairn ] && echo 'cairn start' || echo 'shardkv serve')
-	running "$@" || on "$1" setsid -f bash -c "echo \$\$ >$2.pid; exec env \$(<$2.env) $program \$(<$2.flags)" >>"$dir/$1/$2.log" 2>&1 </dev/null
+	running "$@" || on "$1" setsid -f bash -c 'echo $$ >"$0.pid"; exec env "$@"' "$2" $(<"$dir/$1/$2.env") $program $(<"$dir/$1/$2.flags") \
+		>>"$dir/$1/$2.log" 2>&1 </dev/null
 }
 
 up() {
@@ -63,6 +64,7 @@ check() {
 			on "$m" curl -sf -m 2 -o /dev/null "http://$(address "$other"):7400/livez" || { echo "some requests are slow"; return 1; }
 		done
 	done
+	[ "$(on db1 cairn shard-group show demo | grep -c '  attached$')" = ${#machines[@]} ] || { echo "a database gets no requests"; return 1; }
 	on db1 etcdctl put probe ok >/dev/null 2>&1 || { echo "writes of metadata fail"; return 1; }
 	for key in $(seq 24); do
 		on db1 shardkv put "$key" ok >/dev/null 2>&1 || { echo "some writes to the database fail"; return 1; }
@@ -73,7 +75,7 @@ check() {
 # Each fault gets two different machines.
 fault_crash() { crash "$1" cairn; }
 fault_frozen() { signal STOP "$1" cairn; }
-fault_database() { crash "$1" database && sed -i 's/^/--group dmeo /' "$dir/$1/database.flags" && start "$1" database; }
+fault_database() { crash "$1" database && sed -i 's/agent.sock/agent.socket/' "$dir/$1/database.flags" && start "$1" database; }
 fault_full_disk() {
 	cat /dev/zero >"$dir/$1/disk/core.4711" 2>/dev/null || true
 	for key in $(seq 40); do head -c 1000000 /dev/zero | tr '\0' x | on "$2" etcdctl put filler >/dev/null 2>&1 && running "$1" cairn || break; done
@@ -88,7 +90,7 @@ fault_old_store() {
 fault_link() { ip -n "drill-$1" route add blackhole "$(address "$2")"; }
 fault_majority() { for m in "${machines[@]}"; do [ "$m" = "$1" ] || crash "$m" cairn; done; }
 fault_quota() {
-	stop "$1" cairn && sed -i 's/$/ --quota-backend-bytes 128MiB/' "$dir/$1/cairn.flags" && start "$1" cairn && await check
+	stop "$1" cairn && sed -i 's/$/ --quota-backend-bytes 134217728/' "$dir/$1/cairn.flags" && start "$1" cairn && await check
 	on "$1" cairn policy set --keyspace default replicas=4 >/dev/null
 	for key in $(seq 200); do head -c 750000 /dev/urandom | base64 -w0 | on "$1" etcdctl put "old/$key" >/dev/null 2>&1 || break; done
 }
@@ -98,7 +100,9 @@ next() {
 	[ -n "$fault" ] || { echo "the drill is over"; return; }
 	await check || { echo "repair the last fault first"; return 1; }
 	sed -i 1d "$dir/.faults"
+	trap "echo 'the drill is broken: cannot inject the fault $fault' >&2" EXIT
 	"fault_$fault" $(shuf -e "${machines[@]}") >/dev/null
+	trap - EXIT
 	echo "PAGE: something is wrong with the cluster"
 }
 
