@@ -17,6 +17,8 @@ var ErrClosed = errors.New("the store is closed")
 // ErrNewerFormat is returned on opening a store that was written by a newer version of Cairn.
 var ErrNewerFormat = errors.New("the store was written by a newer version of cairn: use that version")
 
+var errDiskFull = errors.New("the disk is full: free disk space and restart the node; acknowledged writes are safe")
+
 // openError adds the next step for the operator to an error from opening a store.
 func openError(dir string, err error) error {
 	if err != nil && strings.Contains(err.Error(), "unknown format major version") {
@@ -39,12 +41,12 @@ func wrap(where string, err error) error {
 func translate(where string, err error) error {
 	var damage *base.Corruption
 	switch {
-	case errors.As(err, &damage):
+	case errors.As(err, &damage), errors.Is(err, errDiskFull):
 		return err
 	case pebble.IsCorruptionError(err):
 		return &base.Corruption{Where: where, Cause: err}
 	case vfs.IsNoSpaceError(err):
-		return fmt.Errorf("the disk is full: free disk space and restart the node; acknowledged writes are safe (%w)", err)
+		return fmt.Errorf("%w (%w)", errDiskFull, err)
 	}
 	return err
 }
