@@ -47,6 +47,10 @@ func run(ctx context.Context, args []string) error {
 	if len(args) == 0 {
 		return errors.New("no command\n\n" + usage)
 	}
+	if args[0] == "help" || args[0] == "-h" || args[0] == "--help" {
+		fmt.Print(usage)
+		return nil
+	}
 	f := flag.NewFlagSet("shardkv "+args[0], flag.ExitOnError)
 	f.Usage = func() { fmt.Fprint(os.Stderr, usage); f.PrintDefaults() }
 	dir := f.String("dir", "shardkv-data", "serve: directory of the database and of Cairn")
@@ -59,7 +63,7 @@ func run(ctx context.Context, args []string) error {
 	unsafe := f.Bool("unsafe-testing", false, "serve: let tests inject disk and clock faults into the node")
 	insecure := f.Bool("insecure", false, "serve: run the node without TLS; otherwise, outside loopback, it needs $CAIRN_TOKEN")
 	certs := f.String("certs", os.Getenv("CAIRN_CERTS"), "directory with the certificates for a secure cluster, from cairn user add")
-	socket := f.String("socket", "", "serve: let the Cairn node of another process manage the shards, through this Unix socket; --cairn and --join are unused")
+	socket := f.String("socket", "", "serve: let the Cairn node of another process manage the shards, through this Unix socket; --cairn, --join and --group are unused")
 	group := f.String("group", "demo", "name of the shard group")
 	if err := f.Parse(args[1:]); err != nil {
 		return err
