@@ -74,6 +74,7 @@ func TestUsageErrors(t *testing.T) {
 		{"init --host :1", []string{"--host", "HOST:PORT"}},
 		{"demo --nodes 0", []string{"valid: 1 to 9"}},
 		{"version extra", []string{"unknown command"}},
+		{"config status", []string{"usage: cairn config status DOCUMENT"}},
 	} {
 		t.Run(c.args, func(t *testing.T) {
 			stdout, stderr, code := cairn(t, nil, strings.Fields(c.args)...)
@@ -233,6 +234,9 @@ func TestStatusGolden(t *testing.T) {
 			t.Errorf("%s: requested ranges: got %v, want %v", c.args, f.statusRequest.Ranges, want)
 		}
 	}
+	f.status.Nodes[3].Node.State = metapb.NodeState_NODE_STATE_ACTIVE // the matrix omits only nodes that never return
+	matrix, _, _ := cairn(t, nil, "node", "matrix", "--host", address)
+	golden(t, "support-silent.txt", matrix)
 	f.status.Nodes, f.status.Ranges = nil, nil
 	const empty = "{\n  \"nodes\": [],\n  \"ranges\": []\n}\n"
 	if stdout, _, _ := cairn(t, nil, "status", "-o", "json", "--host", address); stdout != empty {

@@ -42,12 +42,15 @@ func run(ctx context.Context, e env, args []string) int {
 	parsed := false
 	root := newRoot(e, &parsed)
 	root.SetArgs(args)
-	err := root.ExecuteContext(ctx)
+	c, err := root.ExecuteContextC(ctx)
 	if err == nil {
 		return exitOK
 	}
-	fmt.Fprintf(e.err, "cairn: %v\n", err)
 	var usage *usageError
+	if !parsed && !errors.As(err, &usage) && !c.HasSubCommands() { // cobra's errors about arguments do not name them
+		err = fmt.Errorf("%w; usage: %s", err, c.UseLine())
+	}
+	fmt.Fprintf(e.err, "cairn: %v\n", err)
 	var coded *exitError
 	if errors.As(err, &coded) {
 		return coded.code

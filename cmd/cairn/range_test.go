@@ -113,6 +113,9 @@ func TestShardGolden(t *testing.T) {
 		}
 		golden(t, c.file, stdout)
 	}
+	if stdout, _, _ := cairn(t, nil, "shard", "show", "orders/2", "--host", address); !strings.Contains(stdout, "last known leader") {
+		t.Errorf("shard with an unreachable leader: got\n%s\nwant the last known leader", stdout)
+	}
 	if r := f.request; r.GetShardGroup().GetAcks() != metapb.ShardAcks_SHARD_ACKS_ASYNC || r.Placement.GetReplicas() != 3 || len(r.Placement.GetConstraints()) != 1 {
 		t.Errorf("shard-group create: got request %v", r)
 	}

@@ -54,7 +54,7 @@ func newShardLs(e env) *cobra.Command {
 STATE:
   led           a copy serves clients
   handing over  the leader has stopped, and another copy is about to lead
-  no leader     no reachable copy serves clients: see cairn shard show`,
+  no leader     no copy that the node at --host reaches serves clients: see cairn shard show`,
 		Example: `  cairn shard ls orders
   cairn shard ls orders -o json | jq '.[] | select(.leader == 0)'`,
 		Args: cobra.ExactArgs(1),
@@ -184,6 +184,9 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 		c, size, lag := toCopyView(r, copyOn(st, r.NodeId), copyOn(st, v.Leader)), "-", "-"
 		if slices.Contains(events.Unreachable, r.NodeId) {
 			c.State = "unreachable"
+			if l := st.Descriptor_.GetShardLeader(); v.Leader == 0 && l.GetNodeId() == r.NodeId && !l.GetClosed() {
+				c.Waiting = "last known leader: if only a link is broken, it still serves. Ask another node with --host"
+			}
 		} else if v.Leader == 0 && 2*len(st.Copies) <= len(v.Copies) {
 			c.Waiting = cmp.Or(c.Waiting, fmt.Sprintf("no majority: %d of %d copies are reachable", len(st.Copies), len(v.Copies)))
 		}

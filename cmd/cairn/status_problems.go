@@ -109,7 +109,7 @@ func (d *diagnosis) checkNodes() {
 		}
 	}
 	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
-		d.add("check the machine and the process. If the process has ended, the last line of its log says why; start it with the same store",
+		d.add("check the machine and the process. If the process has ended, the last line of its log says why, unless it was killed; start it with the same store",
 			"cannot reach %s: %s", d.names.list(byReason[reason]), d.names.withNames(reason))
 	}
 }

@@ -3,11 +3,13 @@ package main
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/meta/liveness"
 )
 
 func newNodeMatrix(e env) *cobra.Command {
@@ -72,19 +74,21 @@ func supportPairs(s *clusterpb.StatusResponse) []supportPair {
 	return out
 }
 
-// supportMatrix returns the pairs as a table, with supporters in rows and supported nodes in columns.
+// supportMatrix returns the pairs as a table, with supporters in rows and supported nodes in columns. It omits removed nodes, whose names
+// their successors may have.
 func supportMatrix(s *clusterpb.StatusResponse, names *nodeDirectory) [][]string {
 	pairs := map[[2]uint64]supportPair{}
 	for _, p := range supportPairs(s) {
 		pairs[[2]uint64{p.Supporter, p.Requester}] = p
 	}
+	nodes := slices.DeleteFunc(slices.Clone(s.Nodes), func(n *clusterpb.NodeEntry) bool { return liveness.IsFinal(n.Node.State) })
 	rows := [][]string{{"SUPPORTER"}}
-	for _, n := range s.Nodes {
+	for _, n := range nodes {
 		rows[0] = append(rows[0], names.name(n.Node.NodeId))
 	}
-	for _, a := range s.Nodes {
+	for _, a := range nodes {
 		row := []string{names.name(a.Node.NodeId)}
-		for _, b := range s.Nodes {
+		for _, b := range nodes {
 			p, ok := pairs[[2]uint64{a.Node.NodeId, b.Node.NodeId}]
 			row = append(row, supportCell(p, ok, a == b, a.Reachable || b.Reachable))
 		}
