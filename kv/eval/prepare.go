@@ -14,6 +14,9 @@ import (
 
 // A range evaluates its part of a transaction over several ranges in two steps (RFC 18). Prepare compares and checks, and Commit executes. The locks
 // keep the results of the first step valid, so the second is never refused.
+//
+// A part is a TxnRequest without branches: Success lists the operations of all of them. The coordinator chooses the branches, and the outcome names the
+// operations to execute by their positions.
 
 // Prepare sets env.Intent, and raises the range's revision to the present. The response is nil if env does not want one.
 func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareResponse, error) {

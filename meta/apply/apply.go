@@ -235,6 +235,7 @@ type cmdResult struct {
 	deferred *kvpb.BulkDelete // the deletion whose completion answers the proposal
 }
 
+// refused returns an error to the command's client, and does not stop the store. It undoes nothing that the command has written.
 func refused(why error) (cmdResult, error) { return cmdResult{refusal: why}, nil }
 
 // command executes a command. An error stops the store.

@@ -40,6 +40,13 @@ func (p *pass) covers(start, end []byte) bool {
 
 // prepare stores an intent. If the range cannot do so now, it declines with a response, not with an error after which the router would try again: the
 // coordinator must first release its other ranges, for which a merge or another transaction may be waiting.
+//
+// If another transaction holds the range's intent, this one waits (Locked) only where that cannot deadlock:
+//
+//   - It locks its ranges in key order.
+//   - Both have the same anchor. This one holds the anchor's intent now, so the other is already decided, and waits for nothing.
+//
+// Otherwise the response is Busy, and the coordinator starts again in key order.
 func (p *pass) prepare(c *kvpb.TxnPrepare, cmd *kvpb.Command, mine bool) (cmdResult, error) {
 	ks, holder := base.KeyspaceID(p.desc.KeyspaceId), p.intent.GetPrepare()
 	switch {
@@ -98,7 +105,7 @@ func (p *pass) resolve(c *kvpb.TxnResolve, cmd *kvpb.Command, mine bool) (cmdRes
 	default:
 		var err error
 		if resp.Responses, err = p.commit(c, cmd, mine); err == errResponseTooLarge {
-			return refused(err)
+			return refused(err) // the commit has taken effect: the error is ambiguous, and only replaces the response
 		} else if err != nil {
 			return cmdResult{}, err
 		}

@@ -87,7 +87,7 @@ type coordinator struct {
 	patience  time.Duration
 
 	parts []*kvpb.TxnPrepare // of this attempt, in key order
-	held  []*kvpb.TxnPrepare // those that may have an intent
+	held  []*kvpb.TxnPrepare // parts that may have an intent, which run aborts after the attempt
 }
 
 // run attempts a transaction until it has an outcome, and returns its revision.
@@ -132,11 +132,14 @@ func (c *coordinator) attempt() (revision int64, err error) {
 	if writes {
 		return outcome.Revision, c.commit(outcome)
 	}
-	return outcome.Revision, c.read(outcome)
+	return outcome.Revision, c.commitReadOnly(outcome)
 }
 
 // prepare prepares the anchor range, and then the others. So a range that finds neither an intent nor a record in the anchor range knows that none will
 // come.
+//
+// A prepare that is sent alone is InOrder: the transaction has locks only in earlier ranges, so it may queue behind another one. Parallel prepares must not,
+// or two transactions could deadlock. A range that declines responds with a ceiling of 0.
 func (c *coordinator) prepare() (prepared []*kvpb.TxnPrepareResponse, failure error) {
 	for rest := c.parts; len(rest) > 0 && failure == nil; {
 		n := len(rest)
@@ -154,7 +157,7 @@ func (c *coordinator) prepare() (prepared []*kvpb.TxnPrepareResponse, failure er
 				c.held = append(c.held, rest[i])
 			}
 			if r.Err != nil || resp.Ceiling == 0 {
-				failure = worse(failure, r.Err)
+				failure = addFailure(failure, r.Err)
 			}
 			prepared, c.inOrder = append(prepared, resp), c.inOrder || resp.GetBusy()
 		}
@@ -199,8 +202,8 @@ func (c *coordinator) commit(outcome *kvpb.TxnOutcome) error {
 	return nil
 }
 
-// read resolves a transaction without writes, which needs no record. If all ranges still have their intents, they have all held them at one moment.
-func (c *coordinator) read(outcome *kvpb.TxnOutcome) (failure error) {
+// commitReadOnly resolves a transaction without writes, which needs no record. If every range still has its intent, all locks were held at one moment.
+func (c *coordinator) commitReadOnly(outcome *kvpb.TxnOutcome) (failure error) {
 	var round []Proposal
 	for _, p := range c.parts {
 		round = append(round, resolve(p.Id, p.Start, outcome))
@@ -208,7 +211,7 @@ func (c *coordinator) read(outcome *kvpb.TxnOutcome) (failure error) {
 	var resolved []*kvpb.TxnResolveResponse
 	for _, r := range c.ProposeAll(round) {
 		if r.Err != nil {
-			failure = worse(failure, r.Err)
+			failure = addFailure(failure, r.Err)
 			continue
 		}
 		resolved = append(resolved, r.Response.(*kvpb.TxnResolveResponse))
@@ -229,8 +232,9 @@ func (c *coordinator) overtaken() error {
 	return errRetry
 }
 
-// worse adds the failure of a command that writes no keys to that of an attempt. A nil err is a range that has declined.
-func worse(failure, err error) error {
+// addFailure returns the failure of an attempt, given its failure so far and the error of another command that writes no keys. A nil err means that a range
+// has declined to prepare. That, a split, and an unknown outcome become errRetry. The first error of any other kind prevails, and ends the transaction.
+func addFailure(failure, err error) error {
 	_, split := errors.AsType[*base.SeveralRanges](err)
 	switch {
 	case failure != nil && failure != errRetry:
@@ -246,6 +250,7 @@ func isAmbiguous(err error) bool {
 	return ok
 }
 
+// resolve returns the command that resolves the intent of the part that starts at key. A nil outcome aborts it.
 func resolve(id *kvpb.TxnID, key []byte, outcome *kvpb.TxnOutcome) Proposal {
 	return Proposal{key, &kvpb.Command{Body: &kvpb.Command_TxnResolve{TxnResolve: &kvpb.TxnResolve{Id: id, Key: key, Outcome: outcome}}}}
 }

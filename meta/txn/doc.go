@@ -8,5 +8,9 @@
 //	answer the client
 //	TxnForget            →     delete the record
 //
+// The coordinator cuts a transaction into one part for each range. A range that prepares its part stores an intent: all of the part's locks and
+// operations, and a ceiling, which the range's revision does not reach until the intent is resolved. A range has at most one intent. The transaction
+// commits at the highest ceiling. The anchor keeps a record of the commit until all ranges have resolved their intents; an abort needs none.
+//
 // The package does no I/O. An Executor sends the commands: node/router with goroutines, the simulator with events. meta/apply applies them.
 package txn
