@@ -34,7 +34,7 @@ type ID uint32
 type Epoch uint64
 
 // Position is a position in the log of a shard: the epoch in which the record was written, and its offset. Two copies that have a record at the same position
-// have the same record there. The zero Position is the start of the log. A database that numbers its histories may use Copy.History instead of the epoch.
+// have the same record there. The zero Position is the start of the log. A database that needs small numbers may use Copy.History instead of the epoch.
 type Position struct {
 	Epoch  Epoch
 	Offset uint64
@@ -57,7 +57,7 @@ type Copy struct {
 	ID      ID
 	Replica uint64 // of the local copy
 	Epoch   Epoch
-	History uint64 // grows with every leader, by one at least
+	History uint64 // numbers the leaders like Epoch, but usually in steps of one: for example, PostgreSQL's timeline
 	Leader  Member
 	Members []Member // all copies, including this one. An Endpoint is empty until this node has learned it; that of Leader is always known
 	// Generation grows with every change of Members.
@@ -124,8 +124,8 @@ type Held struct {
 	CannotCreate bool
 	// Heard is the last position of its leader that the copy knows. It only serves to report losses in a group that does not wait for a majority.
 	Heard Position
-	// History is the highest history that the copy knows, or 0 if the database does not use it. A primary that was running before its group was created reports
-	// one less than its own, so that it continues that history as the first leader.
+	// History is the highest Copy.History that the copy knows, or 0 if the database does not use it. A primary that was running before its group was created
+	// reports one less than its own, so that it keeps that number as the first leader.
 	History uint64
 }
 

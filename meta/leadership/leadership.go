@@ -48,15 +48,16 @@ type Held struct {
 	// Position is the end of the copy's log. A copy that is still being made reports what its source held when copying started.
 	Position Position
 	Whole    bool     // false: the copy is still being made, and cannot lead
-	History  uint64   // see shard.Held.History
+	History  uint64   // highest leader number that the copy knows, such as PostgreSQL's timeline; see shard.Held.History
 	Heard    Position // latest position of its leader that the copy knows
 }
 
 // Check returns an error if no copy can hold h, given the descriptor of the range's leader. The answer of such a storage must not count.
+// A database may put its History into Position.Epoch, so either number can be the limit.
 func (h Held) Check(d *metapb.RangeDescriptor) error {
 	switch last := d.GetShardLeader(); {
 	case last.GetEpoch()>>termBits < d.GetRecovery(): // the recovered replica may have missed epochs
-	case last == nil && h.Position.Epoch == h.History+1: // a database that is older than its group
+	case last == nil && h.Position.Epoch == h.History+1: // a primary that ran before its group was created
 	case h.Position.Epoch > max(last.GetEpoch(), last.GetHistory()):
 		return fmt.Errorf("the copy reports a record of epoch %d, but the shard's latest epoch is %d", h.Position.Epoch, last.GetEpoch())
 	case last.GetClosed() && h.Position.Compare(PositionOf(last.Position)) > 0:
@@ -98,7 +99,7 @@ type Step struct {
 	Leader   *metapb.ShardLeader
 	Replicas []base.ReplicaID
 	To       base.ReplicaID
-	Reason   string // for Rest: what the copy waits for; empty if it waits for nothing
+	Reason   string // for Rest and Fence: what the copy waits for, if anything; for Transfer: why
 }
 
 // Copy is the state machine of a local copy. The zero value is ready for use. It is not safe for concurrent use.
@@ -110,7 +111,7 @@ type Copy struct {
 	leading    bool
 	confirmed  uint64 // generation
 	yielded    *Position
-	transfers  int    // since the epoch was closed, or its storage restarted
+	transfers  int    // attempts since the epoch was closed, or its storage restarted
 	told       bool   // the copy was chosen to lead at epoch
 	following  uint64 // epoch that the copy follows
 	member     uint64 // generation that the copy knows, if the database elects its leaders
@@ -201,7 +202,9 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 }
 
 // choose returns the replica whose copy may lead, or what it waits for: the most advanced whole copy, once a majority has reported no more than it holds. The
-// local copy is preferred. An outgoing voter may lead too, because no other copy may have its writes.
+// local copy is preferred. An outgoing voter may lead too, because it may be the only copy with some writes. wait is meaningless unless best is 0.
+//
+// The majority is needed in both halves of a joint configuration: the new voters (inNew), and the old ones. A voter is covered if it holds no more than best.
 func (c *Copy) choose(f Facts) (best base.ReplicaID, wait string) {
 	var most Position
 	for _, r := range f.Descriptor.Replicas { // in the order of their ids
@@ -321,7 +324,7 @@ func (c *Copy) transfer(f Facts, to base.ReplicaID, reason string) Step {
 	return Step{Action: Transfer, Epoch: c.epoch, To: to, Reason: reason}
 }
 
-// OnTransfer records that leadership was transferred, without success so far.
+// OnTransfer records an attempt to transfer the leadership. If the replica still leads afterwards, handOver tries the next voter.
 func (c *Copy) OnTransfer(epoch uint64) {
 	if epoch == c.epoch {
 		c.transfers++

@@ -38,7 +38,7 @@ func (s *Shards) owner(n name) *localCopy {
 	return s.owners[n]
 }
 
-// claim stores the claim of a range, with the replica that has a copy, or 0. c.data is held.
+// claim stores the claim of a range, with the replica that has a copy, or 0. c.recordLock is held.
 func (s *Shards) claim(c *localCopy, replica uint64) error {
 	if c.group == nil {
 		return errNoStorage
@@ -64,17 +64,17 @@ func (s *Shards) claim(c *localCopy, replica uint64) error {
 
 // markCopy records that the copy of a replica may acknowledge writes from now on, and reports whether it could before.
 func (s *Shards) markCopy(ctx context.Context, c *localCopy, replica base.ReplicaID) (had bool, err error) {
-	if err := c.data.Acquire(ctx, 1); err != nil {
+	if err := c.recordLock.Acquire(ctx, 1); err != nil {
 		return false, err
 	}
-	defer c.data.Release(1)
+	defer c.recordLock.Release(1)
 	if c.record.GetReplicaId() != uint64(replica) {
 		c.update(func() { c.creating = true })
 	}
 	return c.had(replica), s.claim(c, uint64(replica))
 }
 
-// had reports whether the copy of a replica may have acknowledged writes, so that it is lost if it is missing. c.data is held.
+// had reports whether the copy of a replica may have acknowledged writes, so that it is lost if it is missing. c.recordLock is held.
 func (c *localCopy) had(replica base.ReplicaID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -85,10 +85,10 @@ func (c *localCopy) had(replica base.ReplicaID) bool {
 func (s *Shards) drop(ctx context.Context, c *localCopy) error {
 	ctx, cancel := context.WithTimeout(ctx, longCallTimeout)
 	defer cancel()
-	if err := c.data.Acquire(ctx, 1); err != nil {
+	if err := c.recordLock.Acquire(ctx, 1); err != nil {
 		return err
 	}
-	defer c.data.Release(1)
+	defer c.recordLock.Release(1)
 	if c.record != nil && c.group != nil {
 		if err := c.group.Storage.Drop(ctx, c.shard); err != nil {
 			return err

@@ -25,8 +25,8 @@ type localCopy struct {
 	serving atomic.Pointer[serving] // nil unless the copy leads
 	woken   chan struct{}           // capacity 1: something has changed since the current step started
 
-	data   *semaphore.Weighted // guards record, and orders Fence and Drop
-	record *metapb.ShardCopy   // as stored; nil: the storage has no data of this range
+	recordLock *semaphore.Weighted // a mutex whose wait can be cancelled: guards record, and orders Fence and Drop
+	record     *metapb.ShardCopy   // as stored; nil: the storage has no data of this range
 
 	mu       sync.Mutex
 	core     leadership.Copy

@@ -57,10 +57,10 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 			return ctx.Err()
 		}
 		switch {
-		case next.Action == leadership.Fence || f.Descriptor.Shard.AcceptLoss:
+		case next.Action == leadership.Fence || f.Descriptor.Shard.AcceptLoss: // more answers are needed
 		case !ownPending:
 			return nil
-		case grace == nil:
+		case grace == nil: // another copy could lead, but the local one usually holds as much, which saves a transfer
 			grace = time.After(ownFenceGrace)
 		}
 	}
@@ -97,10 +97,10 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	if c == nil {
 		return nil, fmt.Errorf("%s is not a shard of this node", id)
 	}
-	if err := c.data.Acquire(ctx, 1); err != nil {
+	if err := c.recordLock.Acquire(ctx, 1); err != nil {
 		return nil, err
 	}
-	defer c.data.Release(1)
+	defer c.recordLock.Release(1)
 	st, ok := s.store.State(id)
 	view := s.store.View(id)
 	switch {
@@ -119,7 +119,7 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	return &nodepb.FenceResponse{Position: positionOf(held.Position).Proto(), Whole: held.Whole, History: held.History, Heard: positionOf(held.Heard).Proto()}, nil
 }
 
-// fenceStorage fences the local copy. c.data is held.
+// fenceStorage fences the local copy. c.recordLock is held.
 func (s *Shards) fenceStorage(ctx context.Context, c *localCopy, replica base.ReplicaID, epoch uint64) (shard.Held, error) {
 	if err := errors.Join(c.backoff(), s.claim(c, c.record.GetReplicaId())); err != nil {
 		return shard.Held{}, err

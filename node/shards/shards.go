@@ -216,7 +216,7 @@ func (s *Shards) add(id base.RangeID, n name) *localCopy {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.copies[id] == nil {
-		c := &localCopy{id: id, name: n, woken: make(chan struct{}, 1), data: semaphore.NewWeighted(1)}
+		c := &localCopy{id: id, name: n, woken: make(chan struct{}, 1), recordLock: semaphore.NewWeighted(1)}
 		if i := slices.IndexFunc(s.cfg.Groups, func(g Group) bool { return g.Name == n.groupName }); i >= 0 {
 			c.group = &s.cfg.Groups[i]
 		}
