@@ -54,7 +54,7 @@ type Node struct {
 	keyspaceByPort    map[int]string // keyspaces of these listeners, by port
 
 	disk      *store.Disk
-	locked    base.Instant // when the store was locked
+	lockedAt  base.Instant // when this process locked the store; the previous one had ended by then
 	diskBytes uint64       // size of the store's file system at the start; 0 if unknown
 	registry  *membership.Registry
 	creds     *trust.Credentials
@@ -78,19 +78,20 @@ type Node struct {
 	running sync.WaitGroup
 }
 
-// member holds the parts that a node runs once it has joined a cluster, in the order of their layers: each calls only earlier ones.
+// member holds the parts that a node runs once it has joined a cluster, in the order of their layers. Each is built from earlier ones;
+// startMember registers the callbacks in the other direction.
 type member struct {
 	events      *events.Log
 	passes      *recorder.Recorder // the planner's inputs and decisions, for cairn replay
 	transport   *transport.GRPC
 	store       *store.Store
 	router      *router.Router
+	shards      *shards.Shards
 	members     *membership.Members
 	authority   *trust.Authority
 	users       *auth.Store
 	leases      *lease.Leases
 	watches     *watch.Watches
-	shards      *shards.Shards
 	ranges      *ranges.Controller
 	placement   *placement.Placement
 	delivery    *delivery.Delivery
@@ -123,9 +124,10 @@ func (n *Node) Start(ctx context.Context) error {
 		n.closeListeners()
 		return err
 	}
-	// A restarted node with agents requests no support at first, and would lose any leadership that it got. So it stays unreachable until then.
+	// A storage agent may still act on a lease that the previous process lent to it, so the store requests no support for MaxLoan. Without support the node
+	// would lose any leadership that it got, so it stays unreachable for that time.
 	if n.disk.Incarnation() > 1 && slices.ContainsFunc(n.cfg.Shards, func(g shards.Group) bool { return g.Socket != "" }) {
-		<-time.After(n.locked.Add(lending.MaxLoan).Sub(n.faults.clock()))
+		<-time.After(n.lockedAt.Add(lending.MaxLoan).Sub(n.faults.clock()))
 	}
 	n.running.Go(func() { n.creds.Run(n.ctx) })
 	n.running.Go(n.awaitReady)
@@ -160,7 +162,7 @@ func (n *Node) open() (err error) {
 			eng.Close()
 		}
 	}()
-	n.locked = n.faults.clock()
+	n.lockedAt = n.faults.clock()
 	n.diskBytes = membership.DiskBytes(n.cfg.StoreDir)
 	if n.disk, err = store.OpenDisk(eng); err != nil {
 		return fmt.Errorf("the store in %s: %w", n.cfg.StoreDir, err)
@@ -240,7 +242,7 @@ func (n *Node) newMember() (*member, error) {
 		return nil, err
 	}
 	m.store, err = store.New(store.Config{
-		Engine: n.disk.Engine, Node: self, Incarnation: n.disk.Incarnation(), Seed: n.disk.Start().Id, Loops: n.cfg.Loops, Clock: n.faults.clock, Locked: n.locked,
+		Engine: n.disk.Engine, Node: self, Incarnation: n.disk.Incarnation(), Seed: n.disk.Start().Id, Loops: n.cfg.Loops, Clock: n.faults.clock, Locked: n.lockedAt,
 		SupportInterval: n.cfg.SupportInterval, SupportDuration: n.cfg.SupportDuration, ClusterVersion: base.ClusterVersion(id.ClusterVersion),
 		OnFatal: n.fail, Logger: log,
 	})

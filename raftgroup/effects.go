@@ -175,7 +175,7 @@ type Effects struct {
 	Messages     []Message
 	Applies      []Apply
 	ReadsReady   []ReadReady
-	Blocked      []BarrierReady
+	Blocked      []BarrierReady // answers to requests for write barriers
 	Failed       []Failed
 	SendSnapshot []SendSnapshot
 	DropStaged   []string // tokens of received snapshots that Raft rejected

@@ -145,8 +145,8 @@ func (l *Loop) ackRelease(m *Message) {
 	})
 }
 
-// onFortifyQuery responds to a follower that withholds a vote for this replica. A replica that does not exist here is not
-// the leader.
+// onFortifyQuery handles the question of a follower that withholds a vote for this replica's sake. If the replica still
+// leads, the follower stays bound. If it does not, or does not exist here, the response is a release.
 func (l *Loop) onFortifyQuery(g *group, m *Message) {
 	if g != nil && g.replica == m.ToReplica && g.role == raft.StateLeader && g.term == m.Fortify.Term {
 		l.markReady(g)

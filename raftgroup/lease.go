@@ -134,7 +134,8 @@ func (l *Loop) recordFortification(g *group, m *Message) {
 	l.markReady(g)
 }
 
-// leaseUntil returns the end of the leader's lease, or 0 if it has none.
+// leaseUntil returns the end of the leader's lease, or 0 if it has none. It rebuilds a stale view, which publishLeaseView
+// then publishes.
 func (l *Loop) leaseUntil(g *group) base.Instant {
 	if g.role != raft.StateLeader || g.lease.relinquished || l.cfg.Supports == nil {
 		return 0

@@ -23,7 +23,7 @@ type pendingSync struct {
 	seq       uint64
 	wait      func() error // nil if only the earlier batches need to be durable
 	began     base.Instant // time of the commit
-	probe     bool         // a disk probe of supports, not a batch of the loop
+	probe     bool         // only tests the disk before support is requested; not a batch of the loop
 	onDurable func()       // if set, called when the batch is durable; not a batch of the loop
 }
 

@@ -59,9 +59,9 @@ func (w *worker) run() {
 	}
 }
 
-// pass steps the loop with the queued events and carries out the effects. watch, if set, sees the effects first. pass returns the time
+// pass steps the loop with the queued events and carries out the effects. inspect, if set, sees the effects first. pass returns the time
 // of the next pass if no event arrives earlier.
-func (w *worker) pass(watch func(*raftgroup.Effects)) (wake base.Instant, err error) {
+func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err error) {
 	ev, calls := w.box.take()
 	if !w.appender.segmented && w.s.newFormats.Load() {
 		w.appender.segmented = true
@@ -72,8 +72,8 @@ func (w *worker) pass(watch func(*raftgroup.Effects)) (wake base.Instant, err er
 		return 0, err
 	}
 	w.passes.Add(1)
-	if watch != nil {
-		watch(eff)
+	if inspect != nil {
+		inspect(eff)
 	}
 	w.leaders.Store(int64(eff.Leaders))
 	if idle := w.awake.Swap(int64(eff.Awake)) == 0; idle && eff.Awake > 0 {

@@ -2,8 +2,8 @@
 // requester R that, until a time on S's clock, S neither votes nor campaigns against the leaders on R that it has
 // fortified. R knows a time on its own clock until which the promise certainly holds. See docs/rfc/0001-leases.md.
 //
-// The only assumption is that every node's clock runs at a rate within MaxDrift of true time. Clock steps and skew
-// between nodes do not matter, because times of different nodes are never compared.
+// The only assumption is that every node's clock runs at a rate within m = MaxDrift/1000 of true time. Clock steps
+// and skew between nodes do not matter, because times of different nodes are never compared.
 //
 // A node's incarnation counts its starts, and is durable before the node sends anything. S keeps an epoch for each R in
 // memory. S's incarnation and that epoch form the Token of S's current support for R. Tokens only increase.
@@ -14,9 +14,9 @@
 // # Why a promise outlasts R's reliance on it
 //
 // R sends a request for support of duration D at time t on its clock. S receives it at time u on its own clock and
-// promises support until u + D. When the answer arrives, R relies on the support until t + D·(1 − 2·MaxDrift). In true
-// time, u is later than t, and S's promise lasts at least D/(1 + MaxDrift) after u. R relies on it for at most
-// D·(1 − 2·MaxDrift)/(1 − MaxDrift) after t, which is less:
+// promises support until u + D. When the answer arrives, R relies on the support until t + D·(1 − 2m). In true
+// time, u is later than t, and S's promise lasts at least D/(1 + m) after u. R relies on it for at most
+// D·(1 − 2m)/(1 − m) after t, which is less:
 //
 //	(1 − 2m)(1 + m) = 1 − m − 2m² < 1 − m
 //
