@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -210,11 +211,14 @@ func (c *coordinator) commitReadOnly(outcome *kvpb.TxnOutcome) (failure error) {
 	}
 	var resolved []*kvpb.TxnResolveResponse
 	for _, r := range c.ProposeAll(round) {
-		if r.Err != nil {
+		switch {
+		case r.Err == nil:
+			resolved = append(resolved, r.Response.(*kvpb.TxnResolveResponse))
+		case strings.HasSuffix(r.Err.Error(), eval.ErrResponseTooLarge.Error()): // between nodes, only the text of an ambiguous error survives
+			failure = addFailure(failure, eval.ErrResponseTooLarge) // nothing was written, and a retry would read as much
+		default:
 			failure = addFailure(failure, r.Err)
-			continue
 		}
-		resolved = append(resolved, r.Response.(*kvpb.TxnResolveResponse))
 	}
 	if failure != nil {
 		return failure

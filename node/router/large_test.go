@@ -46,4 +46,11 @@ func TestResponsesOfTransactionsAreBounded(t *testing.T) {
 			t.Errorf("%s: got the value %q, %v; want the written one", x.name, got, err)
 		}
 	}
+	both := &pb.TxnRequest{Success: append(slices.Clip(reads), readOp(&pb.RangeRequest{Key: []byte("1a")}))}
+	for _, n := range []base.NodeID{leader.ID, remote.ID} {
+		_, err := c.Nodes[n].ReadTxn(c.Context(), sharded, both)
+		if !errors.Is(err, eval.ErrResponseTooLarge) || errors.As(err, new(*base.Ambiguous)) {
+			t.Errorf("read of two ranges through %s: got %v, want %v", n, err, eval.ErrResponseTooLarge)
+		}
+	}
 }
