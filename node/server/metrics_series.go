@@ -6,6 +6,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/grpc/codes"
+
 	"github.com/cairndb/cairn/api/metapb"
 )
 
@@ -26,7 +28,10 @@ func (s *sink) calls(calls []CallCount) {
 	for _, c := range calls {
 		of := []string{"grpc_type", c.Kind, "grpc_service", c.Service, "grpc_method", c.Method}
 		s.counter("grpc_server_started_total", "gRPC calls started on this node.", c.Started, of...)
-		for code, n := range c.Ended {
+		// etcd's dashboard subtracts the completed streams from the started ones, which gives no result without a series of each.
+		ended := map[codes.Code]uint64{codes.OK: 0}
+		maps.Copy(ended, c.Ended)
+		for code, n := range ended {
 			s.counter("grpc_server_handled_total", "gRPC calls completed on this node, by status code.", n, append(of[:len(of):len(of)], "grpc_code", code.String())...)
 		}
 		if c.Kind == unaryKind {

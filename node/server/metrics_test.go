@@ -71,6 +71,7 @@ func TestMetrics(t *testing.T) {
 		`cairn_keyspace_requests_failed_total{keyspace="default"} 1`, `cairn_shard_group_leaders{group="orders"} 2`, `cairn_shard_group_shards{group="orders"} 8`,
 		`grpc_server_handled_total{grpc_code="Unavailable",grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"} 2`,
 		`grpc_server_started_total{grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"} 1`,
+		`grpc_server_handled_total{grpc_code="OK",grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream"} 0`,
 		`cairn_ranges_led 4`, `cairn_ranges_led_resting 2`, `cairn_leases_lost_total 6`, `cairn_splits_total{cause="size"} 8`,
 		`cairn_client_leases 31`, `cairn_client_leases_expired_total 32`, `cairn_client_leases_kept_alive_total 33`,
 		`cairn_replicas 50000`, `cairn_cpu_ratio 0.25`, `cairn_put_p99_seconds 0.0015`,
