@@ -101,6 +101,7 @@ func (a *audit) refused(p *Pass, req any, err error) {
 	if !ok {
 		return
 	}
+	reason += p.advice(err)
 	if omitted > 0 {
 		reason += fmt.Sprintf(" (earlier refusals not recorded: %d)", omitted)
 	}

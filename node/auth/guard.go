@@ -2,6 +2,7 @@ package auth
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"sync"
 	"sync/atomic"
@@ -193,12 +194,29 @@ func (p *Pass) denial() error {
 	case anonymous:
 		return errNoCertificate
 	}
-	for _, role := range []string{"viewer", "operator", "admin"} {
-		if clusterRoles[role]&p.needs != 0 {
-			return status.Errorf(codes.PermissionDenied, "%s does not have the role %s: an admin grants it with cairn user grant", p.Caller, role)
-		}
+	if role := p.neededRole(); role != "" {
+		return status.Errorf(codes.PermissionDenied, "%s does not have the role %s: an admin grants it with cairn user grant", p.Caller, role)
 	}
 	return status.Error(codes.PermissionDenied, "only nodes may make this call")
+}
+
+// neededRole returns the lowest role of the cluster that permits the call, or "" if none does.
+func (p *Pass) neededRole() string {
+	for _, role := range []string{"viewer", "operator", "admin"} {
+		if clusterRoles[role]&p.needs != 0 {
+			return role
+		}
+	}
+	return ""
+}
+
+// advice returns what the audit trail adds to a refusal. etcd's clients recognize errors by their text, so the error itself cannot name a missing role.
+func (p *Pass) advice(err error) string {
+	role := p.neededRole()
+	if !errors.Is(err, rpctypes.ErrGRPCPermissionDenied) || role == "" || p.needs&ofRoot != 0 || p.Caller.Kind == caller.Insecure {
+		return ""
+	}
+	return " (needs a certificate with the role " + role + ")"
 }
 
 // refuse records a refusal, and returns it.

@@ -244,7 +244,7 @@ func TestRefusalsCannotBeHidden(t *testing.T) {
 		want(`user app: Call create_request={key="x"}: permission denied`)
 		token := newToken(g.rules.Load().user(base.KeyspaceDefault, "app"), time.Now())
 		_ = g.Screen(&Call{Method: &Method{Name: "/test.Maintenance/Snapshot", Needs: Admin, Etcd: true}, Token: token})
-		want("user app (password): Snapshot: permission denied")
+		want("user app (password): Snapshot: permission denied (needs a certificate with the role admin)")
 	})
 }
 
