@@ -291,6 +291,19 @@ func TestUnreachableNodeError(t *testing.T) {
 	}
 }
 
+func TestCommandsNamePausedNode(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0") // only the kernel accepts connections, as for a paused process
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = l.Close() }()
+	h := &hostFlag{address: l.Addr().String()}
+	got := h.explain("status", &noResponse{status.Error(codes.Unavailable, "error reading server preface")})
+	if want := "overloaded or paused"; !strings.Contains(got.Error(), want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
 // TestCommandsWaitForStartingNode checks a command that runs right after cairn start, before the node listens.
 func TestCommandsWaitForStartingNode(t *testing.T) {
 	address := serveFake(t, &fakeNode{status: sampleStatus()}, nil)

@@ -188,7 +188,7 @@ func (h *hostFlag) explain(what string, err error) error {
 			return fmt.Errorf("%s: cannot connect to %s: check that a secure node runs on this store, and run the command as its user or as root",
 				what, filepath.Join(h.address, node.AdminSocket))
 		}
-		if problem := h.tlsProblem(); problem != "" {
+		if problem := h.handshakeProblem(); problem != "" {
 			return fmt.Errorf("%s: the node at %s %s", what, h.address, problem)
 		}
 		return fmt.Errorf("%s: cannot reach the node at %s: %s: check --host, and that the node is running, or ask another node",
@@ -203,8 +203,9 @@ func (h *hostFlag) explain(what string, err error) error {
 	return fmt.Errorf("%s: %s", what, s.Message())
 }
 
-// tlsProblem returns why the node and this command do not agree on TLS, or "". gRPC only reports a closed connection, so it connects once more.
-func (h *hostFlag) tlsProblem() string {
+// handshakeProblem returns why the node accepts a connection but completes no handshake, or "". gRPC only reports a closed connection, so it connects
+// once more.
+func (h *hostFlag) handshakeProblem() string {
 	cfg := &tls.Config{InsecureSkipVerify: true} // nothing is sent
 	if h.certs != "" {
 		var err error
@@ -222,6 +223,8 @@ func (h *hostFlag) tlsProblem() string {
 	var unverified *tls.CertificateVerificationError
 	var op *net.OpError
 	switch {
+	case errors.Is(err, context.DeadlineExceeded) && !errors.As(err, &op): // a time-out of the dial is an OpError
+		return "accepts connections, but does not respond in time: the process may be overloaded or paused: check the machine and the process"
 	case h.certs == "" && err == nil:
 		return "requires TLS: give --certs DIR, or on the node's machine its store directory as --host, and run as root or the node's user"
 	case h.certs == "":

@@ -175,7 +175,7 @@ func (s *surveyor) surveyOther(ctx context.Context, host *hostFlag, address stri
 	other := host.at(address)
 	err := s.survey(ctx, other, "")
 	if err != nil {
-		if problem := other.tlsProblem(); problem != "" {
+		if problem := other.handshakeProblem(); problem != "" {
 			return fmt.Errorf("the node is running, so it is not lost, but it %s", problem)
 		}
 	}
