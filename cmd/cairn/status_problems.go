@@ -91,7 +91,8 @@ func (d *diagnosis) checkAlarms() {
 		d.add("cairn debug check, then etcdctl alarm disarm", "writes are refused: a client has raised the alarm CORRUPT")
 	}
 	if raised("NOSPACE") {
-		d.add("etcdctl compact REVISION, etcdctl defrag --cluster, then etcdctl alarm disarm", "puts are refused: a store has exceeded its quota (alarm NOSPACE)")
+		d.add("etcdctl alarm list names the node. Raise its --quota-backend-bytes, or delete keys and run etcdctl compact REVISION and etcdctl defrag --cluster. "+
+			"Then etcdctl alarm disarm", "puts are refused: a store has exceeded its quota (alarm NOSPACE)")
 	}
 }
 
@@ -127,7 +128,7 @@ func (d *diagnosis) checkDatabases() {
 			}
 		}
 		if len(detached) > 0 {
-			d.add("start the database there. If it runs, it may refuse the node: cairn events --kind refused,agent-detached",
+			d.add("start the database there. If it runs, check that it listens on the socket in --agent, and whether it refuses the node: cairn events --kind refused,agent-detached",
 				"the database of %s is not attached on %s, although Cairn runs there", v.Name, d.names.list(detached))
 		}
 	}
