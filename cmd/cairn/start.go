@@ -120,7 +120,10 @@ reports that it is ready when it serves, or when it has waited 10 seconds for it
 
 // run runs the node, or its launcher.
 func (f *startFlags) run(ctx context.Context, e env) error {
-	cfg, err := f.config(e)
+	// After a fatal error, the node's goroutines still log. The error must be the last line.
+	log := &logWriter{w: e.err}
+	defer log.mute()
+	cfg, err := f.config(env{out: e.out, err: log, getenv: e.getenv})
 	if err != nil {
 		return err
 	}
