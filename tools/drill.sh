@@ -60,6 +60,7 @@ down() {
 check() {
 	for m in "${machines[@]}"; do
 		on "$m" curl -sf -m 2 -o /dev/null http://127.0.0.1:7400/readyz && running "$m" database || { echo "a machine is not ready"; return 1; }
+		[ "$(df --output=pcent "$dir/$m/disk" | tr -dc 0-9)" -lt 90 ] || { echo "a machine is about to fail again"; return 1; }
 		for other in "${machines[@]}"; do
 			on "$m" curl -sf -m 2 -o /dev/null "http://$(address "$other"):7400/livez" || { echo "some requests are slow"; return 1; }
 		done
