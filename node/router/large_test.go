@@ -1,15 +1,18 @@
 package router_test
 
 import (
+	"context"
 	"errors"
 	"slices"
 	"strings"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/node/router/routertest"
 )
 
 // A small transaction asks for a large value many times. It gets no response, and its writes are complete.
@@ -52,5 +55,31 @@ func TestResponsesOfTransactionsAreBounded(t *testing.T) {
 		if !errors.Is(err, eval.ErrResponseTooLarge) || errors.As(err, new(*base.Ambiguous)) {
 			t.Errorf("read of two ranges through %s: got %v, want %v", n, err, eval.ErrResponseTooLarge)
 		}
+	}
+}
+
+// Reads have no size limit, but some propose commands with their keys. An entry that fits no frame would never commit, nor would any later one.
+func TestCommandThatFitsNoFrameIsRefused(t *testing.T) {
+	key := []byte(strings.Repeat("0", base.MaxFrameBytes))
+	for name, read := range map[string]func(context.Context, *routertest.Node) error{
+		"transaction": func(ctx context.Context, n *routertest.Node) error {
+			ops := []*pb.RequestOp{readOp(&pb.RangeRequest{Key: key}), readOp(&pb.RangeRequest{Key: []byte("1")})}
+			_, err := n.ReadTxn(ctx, sharded, &pb.TxnRequest{Success: ops})
+			return err
+		},
+		"future revision": func(ctx context.Context, n *routertest.Node) error {
+			_, err := n.Range(ctx, sharded, &pb.RangeRequest{Key: key, Revision: 1 << 60})
+			return err
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c, _ := newTxnCluster(t)
+			leader := c.Nodes[1]
+			if err := read(c.Context(), leader); !errors.Is(err, rpctypes.ErrGRPCRequestTooLarge) {
+				t.Fatalf("got %v, want %v", err, rpctypes.ErrGRPCRequestTooLarge)
+			}
+			_, err := leader.Put(c.Context(), sharded, "0", "v")
+			must(t, err)
+		})
 	}
 }

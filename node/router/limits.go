@@ -3,11 +3,15 @@ package router
 import (
 	"time"
 
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
 )
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// maxCommandBytes keeps a log entry within a frame, with room for other messages. An entry that the leader cannot send blocks all later writes of its
+	// range. The size of writes is checked earlier, but reads of a sharded keyspace also propose commands with their keys.
+	maxCommandBytes = base.MaxFrameBytes - 1<<20
 	// subsumedRanges limits the subsumed ranges that a node remembers, to redirect requests for them.
 	subsumedRanges = 10_000
 	// leaderPatience is how long a node may reach no leader of a range before it rejects requests to it: enough to discover that the range, its index

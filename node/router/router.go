@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
@@ -177,7 +178,11 @@ func (r *Router) encode(cmd *kvpb.Command) ([]byte, error) {
 		cmd.NowMicros = r.SinceCreation()
 	}
 	cmd.DeleteBytes = apply.DeleteBytes
-	return proto.Marshal(cmd)
+	data, err := proto.Marshal(cmd)
+	if len(data) > maxCommandBytes {
+		return nil, rpctypes.ErrGRPCRequestTooLarge
+	}
+	return data, err
 }
 
 // write tries an encoded command until it succeeds or cannot be repeated.
