@@ -81,7 +81,7 @@ func (p *pass) removeExtraVoter(v *view) (*proposal, reason) {
 		}
 		cost, delta := p.s.costOf(v, x.voters), -p.targetLoad.deltaRemove(&p.s.nodes[n], v.e.bytes)
 		if p.s.nodes[n].lost(v.r.FailedAfter) {
-			cost.violations -= maxConstraints * len(v.voters.at) // a lost voter outweighs all constraints
+			cost.violations -= MaxConstraints * len(v.voters.at) // a lost voter outweighs all constraints
 		}
 		if c := cost.compare(bestWorth); best == none || c < 0 || c == 0 && delta > bestDelta {
 			best, bestWorth, bestDelta = n, cost, delta

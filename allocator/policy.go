@@ -106,11 +106,11 @@ func (p *Placement) Validate() error {
 	if p.AtLeast < 0 || p.AtLeast > p.Replicas {
 		return fmt.Errorf("at least: %d is not in 0 to %d", p.AtLeast, p.Replicas)
 	}
-	if n := len(p.Constraints); n > maxConstraints {
-		return fmt.Errorf("%d constraints: at most %d", n, maxConstraints)
+	if n := len(p.Constraints); n > MaxConstraints {
+		return fmt.Errorf("%d constraints: at most %d", n, MaxConstraints)
 	}
-	if n := len(p.Leaders); n > maxConstraints {
-		return fmt.Errorf("%d preferences for leaders: at most %d", n, maxConstraints)
+	if n := len(p.Leaders); n > MaxConstraints {
+		return fmt.Errorf("%d preferences for leaders: at most %d", n, MaxConstraints)
 	}
 	for _, c := range append(append([]Constraint(nil), p.Constraints...), p.Leaders...) {
 		switch {

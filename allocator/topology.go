@@ -13,8 +13,8 @@ import (
 const (
 	// maxTiers is the number of locality tiers that count: region, zone, room, row, rack, host, and two spare.
 	maxTiers = 8
-	// maxConstraints is the number of constraints of a placement. Each is a bit of a mask.
-	maxConstraints = 16
+	// MaxConstraints limits the constraints of a placement. Each is a bit of a mask.
+	MaxConstraints = 16
 	// tierBits is the weight of a tier over the next inner one, in bits: more than all pairs of nine replicas.
 	tierBits = 6
 )

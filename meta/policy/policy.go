@@ -98,6 +98,9 @@ func Check(p *metapb.PolicyRecord) error {
 		}
 	}
 	pl := p.GetPlacement()
+	if n := len(pl.GetConstraints()); n > allocator.MaxConstraints { // first, because the loop compares all pairs
+		return refuse(fmt.Sprintf("%d constraints: at most %d", n, allocator.MaxConstraints), "see cairn policy set --help")
+	}
 	per := map[string]uint32{}
 	for _, c := range pl.GetConstraints() {
 		if _, err := allocator.ParseConstraint(constraintsFromProto([]*metapb.Constraint{c})[0].String()); err != nil {

@@ -176,3 +176,14 @@ func TestDisplayedValuesCanBeSet(t *testing.T) {
 		}
 	})
 }
+
+// Check compares all pairs of constraints, and any viewer can call it through what-if.
+func TestCheckRejectsTooManyConstraints(t *testing.T) {
+	p := &metapb.PolicyRecord{Placement: &metapb.PlacementPolicy{}}
+	for n := 1; n <= allocator.MaxConstraints+1; n++ {
+		p.Placement.Constraints = append(p.Placement.Constraints, &metapb.Constraint{Kind: metapb.ConstraintKind_CONSTRAINT_KIND_REQUIRED, Value: "ssd"})
+		if err := Check(p); (err != nil) != (n > allocator.MaxConstraints) {
+			t.Errorf("%d constraints: got %v, want an error only above %d", n, err, allocator.MaxConstraints)
+		}
+	}
+}
