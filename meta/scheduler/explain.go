@@ -16,7 +16,7 @@ import (
 
 // GoalName returns a short name for operators.
 func GoalName(g allocator.Goal) string {
-	names := [...]string{"", "complete changes", "protect quorums", "requested", "replace failed", "drain", "replication factor", "constraints",
+	names := [...]string{"", "complete changes", "protect quorums", "requested", "replace failed nodes", "drain", "replication factor", "constraints",
 		"diversity", "balance", "leaders", "hot ranges"}
 	return names[min(int(g), len(names)-1)]
 }
