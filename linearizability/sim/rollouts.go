@@ -317,3 +317,6 @@ func (s *survey) Leaders(node uint64) (n uint64) {
 	}
 	return n
 }
+
+// Holders implements rollout.Survey. Every simulated node tries the documents, whatever it holds.
+func (s *survey) Holders(string) []uint64 { return nil }

@@ -57,6 +57,16 @@ func TestOldReportDoesNotConfirmRollback(t *testing.T) {
 	}
 }
 
+// A spare has the database's agent, but runs nothing that could refuse a version.
+func TestCanaryHasShards(t *testing.T) {
+	w := newWorld(1, 4)
+	w.holders = []uint64{2, 3, 4}
+	play(t, w, [2]string{"config", `document:"storage" to:2`}, [2]string{"until", "reserved n"})
+	if got := w.sys.Operations[0].Nodes; len(got) != 1 || got[0] != 2 {
+		t.Errorf("got canary %v, want n2\n%s", got, &w.log)
+	}
+}
+
 // A node that has just started cannot tell old targets from new ones.
 func TestDeposedDriverGivesNewStartNoTargets(t *testing.T) {
 	w := newWorld(1, 3)

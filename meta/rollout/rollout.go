@@ -75,6 +75,8 @@ type Survey interface {
 	Behind(node uint64) string
 	// Leaders returns the number of ranges and shards that a node leads.
 	Leaders(node uint64) uint64
+	// Holders returns the nodes that have a copy of a shard of the group, sorted.
+	Holders(group string) []uint64
 }
 
 // Rollouts returns the active rollouts.

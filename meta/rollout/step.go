@@ -35,6 +35,7 @@ type step struct {
 	survey    Survey
 	now       base.Instant
 	nowMicros int64
+	holders   []uint64 // set by reserve: the nodes with shards of the document's group
 }
 
 func (s *step) next() *Change {
@@ -55,6 +56,7 @@ func (s *step) next() *Change {
 func (s *step) reserve() *Change {
 	scope := s.state.scope(s.r)
 	left := without(scope, s.r.Passed)
+	s.holders = s.survey.Holders(s.r.Document)
 	if s.r.Reverting {
 		left = s.toRevert()
 	}
@@ -129,9 +131,12 @@ func (s *step) unsupported() string {
 	return ""
 }
 
-// evidence rates a node as a canary. One without the database, or without clients, would pass whatever it gets.
+// evidence rates a node as a canary. One without the database, its shards or clients would pass whatever it gets.
 func (s *step) evidence(id uint64) (rating int) {
 	if doc := s.status(id); doc.GetSubscribed() || doc.GetHasFile() {
+		rating += 4
+	}
+	if has(s.holders, id) {
 		rating += 2
 	}
 	if latency(s.heard[id].GetLoad()) > 0 {

@@ -31,6 +31,7 @@ type world struct {
 	lossy   bool // messages are lost and delayed, and transactions commit late
 
 	ranges   [][]uint64 // voters
+	holders  []uint64   // nodes with shards of the documents' groups
 	stopping []uint64   // as the scheduler knows them
 	move     *move
 
@@ -232,15 +233,16 @@ func (w *world) waiting() []*metapb.RolloutProgress {
 
 // survey implements rollout.Survey. It is empty unless the driver has asked for it.
 type survey struct {
-	began  base.Instant
-	ranges [][]uint64
-	absent []uint64 // down or behind
+	began   base.Instant
+	ranges  [][]uint64
+	absent  []uint64 // down or behind
+	holders []uint64
 }
 
 func (w *world) survey(needed bool) *survey {
 	s := &survey{began: w.now}
 	if needed {
-		s.ranges = slices.Clone(w.ranges)
+		s.ranges, s.holders = slices.Clone(w.ranges), w.holders
 		for _, n := range w.nodes {
 			if !n.well() {
 				s.absent = append(s.absent, n.id)
@@ -274,6 +276,8 @@ func (s *survey) Leaders(id uint64) uint64 {
 	}
 	return 10
 }
+
+func (s *survey) Holders(string) []uint64 { return s.holders }
 
 func except(ids, others []uint64) []uint64 {
 	return slices.DeleteFunc(slices.Clone(ids), func(id uint64) bool { return slices.Contains(others, id) })

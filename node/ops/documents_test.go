@@ -90,6 +90,17 @@ func TestOverlayRolloutLeavesOtherNodesAlone(t *testing.T) {
 	}
 }
 
+func TestPlanStartsWithNodeThatHasShards(t *testing.T) {
+	w, m := finalizedWorld(t)
+	setConfig(t, m, "x: 1", nil)
+	d := w.ranges[101]
+	d.Shard, d.Replicas = &metapb.ShardSettings{Group: "db"}, d.Replicas[1:]
+	w.putDescriptor(t, d)
+	if _, steps, err := m.Begin(t.Context(), rollOut(1), true); err != nil || steps[0] != "1/4 canary: n2 in zone=z2" {
+		t.Errorf("got %v, error %v; want n2 first", steps, err)
+	}
+}
+
 // A node returns with the old binary between the check and the write.
 func TestFinalizeComparesNodeRecords(t *testing.T) {
 	w, m := finalizedWorld(t)

@@ -3,6 +3,7 @@ package ops
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -37,7 +38,11 @@ func (m *Manager) beginRollout(ctx context.Context, asked *metapb.Rollout, dryRu
 			steps = []string{fmt.Sprintf("already in progress as operation %d", op.OpId)}
 			return false, nil
 		}
-		if steps = rollout.Plan(s, op); dryRun {
+		survey := rolloutSurvey{cluster: &cluster{}}
+		if dryRun && op.Rollout.Document != "" {
+			survey.collect(ctx, m, r)
+		}
+		if steps = rollout.Plan(s, op, survey.Holders(op.Rollout.Document)); dryRun {
 			op.OpId = 0
 			return false, nil
 		}
@@ -270,4 +275,17 @@ func (s *rolloutSurvey) Leaders(node uint64) (n uint64) {
 		}
 	}
 	return n
+}
+
+// Holders implements rollout.Survey.
+func (s *rolloutSurvey) Holders(group string) []uint64 {
+	nodes := map[uint64]bool{}
+	for i := range s.ranges {
+		if r := &s.ranges[i]; r.Shard != nil && r.Shard.Group == group {
+			for _, p := range r.Replicas {
+				nodes[p.NodeId] = true
+			}
+		}
+	}
+	return slices.Sorted(maps.Keys(nodes))
 }

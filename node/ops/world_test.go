@@ -68,6 +68,10 @@ func (w *world) put(t *testing.T, text string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	w.putDescriptor(t, d)
+}
+
+func (w *world) putDescriptor(t *testing.T, d *metapb.RangeDescriptor) {
 	raw, err := desc.Encode(d)
 	if err != nil {
 		t.Fatal(err)
