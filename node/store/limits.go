@@ -57,6 +57,8 @@ const (
 	snapshotCreditBytes = 4 << 20
 	// snapshotBurstBytes limits how much of the unused rate may be read or sent at once: a few milliseconds of a core, which delay concurrent writes.
 	snapshotBurstBytes = 1 << 20
+	// snapshotWarnInterval is how often a failed send is logged. The metrics count all.
+	snapshotWarnInterval = 5 * time.Second
 	// snapshotScratchBytes limits the part of an outgoing snapshot that stays in the page cache, in files that are deleted before the system writes
 	// them back. A range of normal maximum size fits. The rest is written to disk gradually.
 	snapshotScratchBytes = 2 * base.SplitBytes

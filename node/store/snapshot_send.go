@@ -37,7 +37,7 @@ func (sn *snapshots) send(m raftgroup.Message) {
 		sn.mu.Unlock()
 		if err != nil {
 			sn.count(func(c *SnapshotStats) { c.SendFailed++ })
-			sn.s.cfg.Logger.Warn("snapshot not sent", "range", m.Range, "to", m.ToNode, "error", err)
+			sn.warn.Do(func() { sn.s.cfg.Logger.Warn("snapshot not sent", "range", m.Range, "to", m.ToNode, "error", err) })
 		} else {
 			sn.count(func(c *SnapshotStats) { c.Sent++ })
 		}

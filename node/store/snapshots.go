@@ -26,8 +26,9 @@ type snapshots struct {
 	s      *Store
 	out    *semaphore.Weighted
 	in     *semaphore.Weighted
-	rate   *rate.Limiter // bytes sent, for all snapshots together
-	read   *rate.Limiter // bytes exported, likewise: a core can export far more than may be sent
+	rate   *rate.Limiter  // bytes sent, for all snapshots together
+	read   *rate.Limiter  // bytes exported, likewise: a core can export far more than may be sent
+	warn   rate.Sometimes // of failed sends, which Raft repeats many times a second
 	ctx    context.Context
 	cancel context.CancelFunc
 
@@ -95,7 +96,7 @@ func newSnapshots(s *Store) *snapshots {
 		rate: rate.NewLimiter(base.SnapshotBytesPerSecond, snapshotBurstBytes),
 		read: rate.NewLimiter(base.SnapshotBytesPerSecond, snapshotBurstBytes), ctx: ctx, cancel: cancel,
 		staged: make(map[string]*staged), sending: make(map[sendKey]*sendProgress),
-		formats: make(map[base.NodeID]engine.TableFormat),
+		formats: make(map[base.NodeID]engine.TableFormat), warn: rate.Sometimes{Interval: snapshotWarnInterval},
 	}
 }
 
