@@ -109,8 +109,8 @@ func TestRefusedCopyGoesElsewhere(t *testing.T) {
 	})
 	d.check(err)
 	d.awaitEvent(eventpb.Kind_KIND_REFUSED, "tablespace is missing")
+	d.awaitWhy("refused the copy: tablespace is missing") // at once, because a scheduler that takes over does not know it
 	d.awaitSpares(refuser.Load())
-	d.awaitWhy("refused the copy: tablespace is missing")
 	d.expect("first")
 }
 
