@@ -195,6 +195,10 @@ func (p *Pass) denial() error {
 		return errNoCertificate
 	}
 	if role := p.neededRole(); role != "" {
+		if p.Caller.Kind == caller.User && !p.guard.current.Load() {
+			return status.Errorf(codes.PermissionDenied, "%s does not have the role %s on this node, which has not read the cluster's users yet: "+
+				"run cairn status on its machine", p.Caller, role)
+		}
 		return status.Errorf(codes.PermissionDenied, "%s does not have the role %s: an admin grants it with cairn user grant", p.Caller, role)
 	}
 	return status.Error(codes.PermissionDenied, "only nodes may make this call")

@@ -125,6 +125,17 @@ func TestStreamFollowsChanges(t *testing.T) {
 	})
 }
 
+func TestRefusalMentionsUnreadUsers(t *testing.T) {
+	g, c := guardWith(), callOf("prometheus", nil)
+	c.Method = &Method{Name: "/metrics", Needs: Viewer}
+	for _, want := range []string{"has not read the cluster's users yet", "cairn user grant"} {
+		if err := try(g, c); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want a refusal with %q", err, want)
+		}
+		g.current.Store(true)
+	}
+}
+
 func TestUnknownRequestIsRefused(t *testing.T) {
 	if err := try(guardWith(realmWith(&accesspb.User{Name: "app"})), callOf("app", &pb.HashRequest{})); err != rpctypes.ErrGRPCPermissionDenied {
 		t.Errorf("got %v, want a refusal", err)
