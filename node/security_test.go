@@ -389,3 +389,28 @@ func TestSecureByDefaultOutsideLoopback(t *testing.T) {
 	_, err = start(Config{StoreDir: c.cfgs[0].StoreDir, Security: trust.Options{ClientCAFile: file}})
 	wantError(t, err, "have no effect")
 }
+
+func TestIssuedFilesVerifyOwnCertificate(t *testing.T) {
+	t.Parallel()
+	ca, err := pki.NewAuthority(1, 1, time.Now())
+	check(t, err)
+	key, err := pki.NewKey()
+	check(t, err)
+	private, err := pki.EncodeKey(key)
+	check(t, err)
+	leaf, err := ca.Sign(pki.NodeTemplate(0, 0, []string{"db"}, time.Now(), time.Hour), key.Public())
+	check(t, err)
+	write := func(data []byte) string {
+		file := filepath.Join(t.TempDir(), "pem")
+		check(t, os.WriteFile(file, data, 0o600))
+		return file
+	}
+	c := newSecureNode(t, Config{Security: trust.Options{
+		CertFile: write(pki.EncodeCertificates(leaf)), KeyFile: write(private), ClientCAFile: write(pki.EncodeCertificates(ca.Certificate.Raw)),
+	}})
+	cfg, _ := c.certificate(c.admin(0), "app", 0)
+	cfg.ServerName = "db"
+	conn, err := (&tls.Dialer{Config: cfg}).DialContext(t.Context(), "tcp", c.cfgs[0].Listen)
+	check(t, err)
+	_ = conn.Close()
+}

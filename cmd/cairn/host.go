@@ -229,7 +229,8 @@ func (h *hostFlag) handshakeProblem() string {
 		return "requires TLS: give --certs DIR, or on the node's machine its store directory as --host, and run as root or the node's user"
 	case h.certs == "":
 	case errors.As(err, &unverified):
-		return fmt.Sprintf("cannot be verified with the files in %s: %v: use its advertised address, and the %s of its cluster", h.certs, unverified.Err, client.CAFile)
+		return fmt.Sprintf("cannot be verified with the files in %s: %v: use its advertised address, and the %s of its cluster, or of your own CA if the node has --cert",
+			h.certs, unverified.Err, client.CAFile)
 	case errors.As(err, &op) && op.Op == "remote error":
 		return fmt.Sprintf("refuses the certificate in %s (%v): get a new one with cairn cert create%s", h.certs, op.Err, h.orLocalAdmin())
 	case errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET):

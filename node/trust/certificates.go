@@ -61,6 +61,9 @@ func (a *Authority) IssueCertificate(ctx context.Context, req *trustpb.IssueCert
 	if err != nil {
 		return nil, err
 	}
+	if ca := a.creds.view.Load().files.serverCA(a.now()); ca != nil {
+		resp.Authorities = append(resp.Authorities, ca.Raw) // clients see the certificate of --cert, which the cluster's CAs do not verify
+	}
 	for _, n := range a.creds.cfg.Registry.Nodes() {
 		if !liveness.IsFinal(n.State) && n.Address != "" {
 			resp.Addresses = append(resp.Addresses, n.Address)

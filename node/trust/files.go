@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"time"
 )
 
 // files holds the operator's own certificates.
@@ -67,6 +68,23 @@ func parseCertificates(rest []byte) (all []*x509.Certificate, err error) {
 		return nil, errors.New("want complete certificates in PEM")
 	}
 	return all, nil
+}
+
+// serverCA returns the CA of --client-ca that verifies the certificate of --cert, or nil.
+func (f *files) serverCA(now time.Time) *x509.Certificate {
+	if f.certificate == nil {
+		return nil
+	}
+	opts := x509.VerifyOptions{Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool(), CurrentTime: now}
+	for _, ca := range f.clientCAs {
+		opts.Roots.AddCert(ca)
+	}
+	opts.Intermediates.AppendCertsFromPEM([]byte(f.contents[0]))
+	chains, err := f.certificate.Leaf.Verify(opts)
+	if err != nil {
+		return nil
+	}
+	return chains[0][len(chains[0])-1]
 }
 
 // reloadFiles uses the operator's files if they have changed. While they are invalid, as when only one of a pair is replaced, the previous ones stay.
