@@ -154,14 +154,20 @@ func (a *Alarms) get(ctx context.Context, req *pb.AlarmRequest) ([]*pb.AlarmMemb
 		}
 		all = a.Raised()
 	}
-	return slices.DeleteFunc(slices.Clone(all), func(m *pb.AlarmMember) bool { return !matches(req, m) }), nil
+	return matching(req, all), nil
 }
 
-// matches reports whether a request concerns an alarm. Without a member it concerns those of all members.
-func matches(req *pb.AlarmRequest, m *pb.AlarmMember) bool {
-	return (req.MemberID == 0 || req.MemberID == m.MemberID) && (req.Alarm == pb.AlarmType_NONE || req.Alarm == m.Alarm)
+// matching returns a new list of the alarms that a request concerns. Without a member it concerns those of all members.
+func matching(req *pb.AlarmRequest, all []*pb.AlarmMember) (out []*pb.AlarmMember) {
+	for _, m := range all {
+		if (req.MemberID == 0 || req.MemberID == m.MemberID) && (req.Alarm == pb.AlarmType_NONE || req.Alarm == m.Alarm) {
+			out = append(out, m)
+		}
+	}
+	return out
 }
 
+// read returns the alarms in `sys`, and makes them the known ones. The list is shared, and must not be modified.
 func (a *Alarms) read(ctx context.Context) ([]*pb.AlarmMember, error) {
 	start, end := systable.AlarmSpan()
 	kvs, err := systable.List(ctx, a.cfg.Cluster, start, end)
@@ -202,7 +208,7 @@ func (a *Alarms) clear(ctx context.Context, req *pb.AlarmRequest) ([]*pb.AlarmMe
 	if err != nil {
 		return nil, err
 	}
-	all = slices.DeleteFunc(all, func(m *pb.AlarmMember) bool { return !matches(req, m) })
+	all = matching(req, all)
 	if len(all) == 0 {
 		return nil, nil
 	}

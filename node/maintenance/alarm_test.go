@@ -144,6 +144,17 @@ func TestOutdatedAlarmsDecideNothing(t *testing.T) {
 	expectAdmit(t, "a heartbeat was answered before NOSPACE was raised", a, rpctypes.ErrGRPCNoSpace, nil)
 }
 
+// Other requests use the list of alarms while one is being cleared, and after a request that matched none or failed.
+func TestClearingAnAlarmKeepsTheKnownList(t *testing.T) {
+	a := NewAlarms(AlarmsConfig{Node: 1, Cluster: &sys{}})
+	expectAlarms(t, "raise NOSPACE", a, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 2, Alarm: pb.AlarmType_NOSPACE}, "NOSPACE of n2")
+	expectAlarms(t, "clear the alarm of another node", a, &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: 3, Alarm: pb.AlarmType_NOSPACE})
+	if got := a.Raised(); len(got) != 1 || got[0].GetMemberID() != 2 {
+		t.Fatalf("got the known alarms %v, want NOSPACE of n2", got)
+	}
+	expectAdmit(t, "NOSPACE", a, rpctypes.ErrGRPCNoSpace, nil)
+}
+
 // A failure to raise the alarm is logged once, and again if it returns after a success.
 func TestReturningAlarmFailureIsLogged(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
