@@ -50,6 +50,10 @@ func checkPolicy(r *metapb.Rollout) error {
 		}
 	}
 	for _, check := range p.Checks {
+		if hasUserInfo(check) {
+			return fmt.Errorf("the URL of a check must not have a user or password, because viewers and debug bundles show it: " +
+				"use a program in the directory checks of each node's store")
+		}
 		if len(check) > maxCheckBytes || !IsURL(check) && document.CheckName(check) != nil {
 			return fmt.Errorf("invalid check %q: want an HTTP URL, or the name of a program in the directory checks of each node's store", check)
 		}
@@ -61,6 +65,15 @@ func checkPolicy(r *metapb.Rollout) error {
 func IsURL(check string) bool {
 	scheme, rest, _ := strings.Cut(check, "://")
 	return (scheme == "http" || scheme == "https") && rest != ""
+}
+
+// hasUserInfo reports whether a URL has a user or password before its host.
+func hasUserInfo(url string) bool {
+	_, authority, _ := strings.Cut(url, "://")
+	if end := strings.IndexAny(authority, "/?#"); end >= 0 {
+		authority = authority[:end]
+	}
+	return strings.Contains(authority, "@")
 }
 
 // stageSize returns the number of nodes that have the change at the end of a stage, or 0 if the stage is invalid.
