@@ -61,6 +61,17 @@ func New(bytes int, salt uint64) *Cache {
 	return &Cache{salt: salt, maxBuckets: max(1, bytes/shards/bucketBytes)}
 }
 
+// Bytes returns the memory that the cache takes now. It never shrinks.
+func (c *Cache) Bytes() (n int64) {
+	for i := range c.shards {
+		sh := &c.shards[i]
+		sh.mu.Lock()
+		n += int64(len(sh.buckets)) * bucketBytes
+		sh.mu.Unlock()
+	}
+	return n
+}
+
 // Scope is a part of a cache with keys of its own. The entries of a scope that is no longer used are evicted in time.
 type Scope struct {
 	c  *Cache

@@ -25,7 +25,7 @@ type gauges struct {
 	resident, heap, goroutines, descriptors, series  growth.Quantity
 	tables, wal, segments, recorder, events, files   growth.Quantity
 	ranges, harness, median, tail, rate, machineLoad growth.Quantity
-	cpu                                              growth.Quantity
+	cpu, versions                                    growth.Quantity
 
 	cpuSeconds [survivors]float64 // at the previous measurement
 }
@@ -33,13 +33,14 @@ type gauges struct {
 func newGauges() *gauges {
 	return &gauges{
 		resident:    growth.Quantity{Name: "resident memory, MiB", Noise: 8},
-		heap:        growth.Quantity{Name: "live heap without Pebble, MiB", Noise: 1},
+		heap:        growth.Quantity{Name: "live heap without caches, MiB", Noise: 1},
+		versions:    growth.Quantity{Name: "version cache, MiB", Limit: 32},
 		goroutines:  growth.Quantity{Name: "goroutines", Noise: 3},
 		descriptors: growth.Quantity{Name: "open files and sockets", Noise: 3},
 		series:      growth.Quantity{Name: "metric series", Noise: 3},
 		tables:      growth.Quantity{Name: "Pebble's tables, MiB", Noise: 1},
 		wal:         growth.Quantity{Name: "Pebble's WAL, MiB", Limit: 64},
-		segments:    growth.Quantity{Name: "log segments, MiB", Limit: 64},
+		segments:    growth.Quantity{Name: "log segments, MiB", Limit: 72}, // six full ones, the current one and a spare, each somewhat over 8 MiB
 		recorder:    growth.Quantity{Name: "flight recorder, MiB", Limit: 80},
 		events:      growth.Quantity{Name: "events and audit, MiB", Limit: 32},
 		files:       growth.Quantity{Name: "files in the store", Noise: 5},
@@ -55,7 +56,7 @@ func newGauges() *gauges {
 
 func (g *gauges) all() []*growth.Quantity {
 	return []*growth.Quantity{
-		&g.resident, &g.heap, &g.goroutines, &g.descriptors, &g.series, &g.files, &g.tables, &g.wal, &g.segments,
+		&g.resident, &g.heap, &g.versions, &g.goroutines, &g.descriptors, &g.series, &g.files, &g.tables, &g.wal, &g.segments,
 		&g.recorder, &g.events, &g.ranges, &g.median, &g.tail, &g.machineLoad, &g.cpu, &g.rate, &g.harness,
 	}
 }
@@ -116,7 +117,9 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 	if err != nil {
 		return err
 	}
-	caches := metrics["cairn_store_memtable_bytes"] + metrics["cairn_store_block_cache_bytes"] // they have limits, but may take hours to fill
+	versions := metrics["cairn_store_version_cache_bytes"]
+	caches := versions + metrics["cairn_store_memtable_bytes"] + metrics["cairn_store_block_cache_bytes"] // they have limits, but may take hours to fill
+	values[&g.versions] = versions / mib
 	values[&g.resident], values[&g.heap] = metrics["process_resident_memory_bytes"]/mib, (metrics["go_memstats_heap_alloc_bytes"]-caches)/mib
 	values[&g.goroutines], values[&g.descriptors], values[&g.series] = metrics["go_goroutines"], metrics["process_open_fds"], float64(len(metrics))
 	if used := metrics["process_cpu_seconds_total"]; n.Index < survivors { // unlike latency, it hardly depends on other programs

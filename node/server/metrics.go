@@ -45,6 +45,7 @@ type Member struct {
 	Pending                    int    // proposals
 	Quota                      int64  // of the store; 0: none
 	LiveBytes                  int64  // size of the store without deleted and overwritten data
+	VersionCacheBytes          int64
 
 	ClientLeases              int    // client leases that are anchored in ranges led here
 	LeasesExpired, LeasesKept uint64 // here, since the start

@@ -69,3 +69,6 @@ func (s *Store) DiskUsage() (total, live int64) {
 	m := s.eng.Metrics()
 	return int64(m.DiskBytes), int64(m.LiveBytes)
 }
+
+// VersionCacheBytes returns the memory of the cache of latest versions.
+func (s *Store) VersionCacheBytes() int64 { return s.versions.Bytes() }
