@@ -76,9 +76,28 @@ func (m *Maintenance) Stop() {
 // Quota returns the maximum size of the store on disk in bytes, or 0.
 func (m *Maintenance) Quota() int64 { return m.cfg.Quota }
 
-// Defragment compacts the keyspace's part of the store on disk.
+// Defragment compacts the keyspace's part of the store on disk. It first waits for the removal of compacted history, which would otherwise be
+// rewritten and keep its space.
 func (m *Maintenance) Defragment(ctx context.Context, ks base.KeyspaceID) error {
+	m.catchUp(ctx, ks)
+	if err := m.store.AwaitCompaction(ctx); err != nil {
+		return err
+	}
 	return m.cfg.Engine.Compact(ctx, keys.KeyspaceSpan(ks))
+}
+
+// catchUp gives the local replicas of a keyspace time to apply what is committed.
+func (m *Maintenance) catchUp(ctx context.Context, ks base.KeyspaceID) {
+	ctx, cancel := context.WithTimeout(ctx, defragmentCatchUp)
+	defer cancel()
+	for id, view := range m.store.Views() {
+		if ctx.Err() != nil {
+			return
+		}
+		if base.KeyspaceID(view.Descriptor.KeyspaceId) == ks {
+			_ = m.store.AwaitRead(ctx, id) // defragmentation needs no quorum
+		}
+	}
 }
 
 // Check checks the consistency of the cluster. status returns the status of all nodes.

@@ -23,16 +23,34 @@ type compactor struct {
 	// the snapshot could delete a tombstone whose older versions were already removed here but are back with the snapshot: a deleted key
 	// would reappear.
 	step   sync.Mutex
-	wake   chan struct{} // capacity 1
-	rate   *rate.Limiter // in versions read
+	wake   chan struct{}      // capacity 1
+	await  chan chan struct{} // requests a pass over all ranges, after which the channel is closed
+	rate   *rate.Limiter      // in versions read
 	ctx    context.Context
 	cancel context.CancelFunc
+}
+
+// AwaitCompaction waits until the versions below the applied compaction marks are removed. It does not wait for a range that changes meanwhile, or
+// is in the middle of a bulk deletion.
+func (s *Store) AwaitCompaction(ctx context.Context) error {
+	c, done := s.compactor, make(chan struct{})
+	for request := c.await; ; request = nil {
+		select {
+		case request <- done:
+		case <-done:
+			return nil
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-c.ctx.Done():
+			return c.ctx.Err()
+		}
+	}
 }
 
 func newCompactor(s *Store) *compactor {
 	ctx, cancel := context.WithCancel(context.Background())
 	return &compactor{
-		s: s, wake: make(chan struct{}, 1), ctx: ctx, cancel: cancel,
+		s: s, wake: make(chan struct{}, 1), await: make(chan chan struct{}), ctx: ctx, cancel: cancel,
 		rate: rate.NewLimiter(compactionVersionsPerSecond, 2*compactionStep),
 	}
 }
@@ -49,8 +67,10 @@ func (c *compactor) signal() {
 func (c *compactor) run() {
 	c.signal() // a restart may have interrupted a compaction
 	for {
+		var done chan struct{}
 		select {
 		case <-c.wake:
+		case done = <-c.await:
 		case <-c.ctx.Done():
 			return
 		}
@@ -59,6 +79,9 @@ func (c *compactor) run() {
 				c.s.fatal(err)
 				return
 			}
+		}
+		if done != nil {
+			close(done)
 		}
 	}
 }
