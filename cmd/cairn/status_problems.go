@@ -110,16 +110,26 @@ func (d *diagnosis) checkNodes() {
 		}
 	}
 	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
-		d.add("check the machine and the process. If the process has ended, the last line of its log says why, unless it was killed; start it with the same store",
-			"cannot reach %s: %s", d.names.list(byReason[reason]), d.names.withNames(reason))
+		next := "check the machine and the process. If the process has ended, the last line of its log says why, unless it was killed; start it with the same store"
+		if strings.HasPrefix(reason, "accepts connections") { // see membership.Unreachable
+			next = "check the machine's load and disk. If ps shows the process in state T, continue it with kill -CONT"
+		}
+		d.add(next, "cannot reach %s: %s", d.names.list(byReason[reason]), d.names.withNames(reason))
 	}
 }
 
 func (d *diagnosis) checkDatabases() {
+	heardBy := d.reporters(true)
 	for _, g := range d.status.ShardGroups {
 		v := toGroupStatusView(g)
 		if v.Leaderless > 0 {
-			d.add("cairn shard ls "+v.Name+", then cairn shard show for one of them", "no reachable leader for %d of %d shards of %s", v.Leaderless, v.Shards, v.Name)
+			next := "cairn shard ls " + v.Name + ", then cairn shard show for one of them"
+			for _, a := range v.Agents {
+				if others := heardBy[a.Node]; !d.reachable[a.Node] && len(others) > 0 {
+					next = fmt.Sprintf("%s may lead them: ask %s with --host", d.names.name(a.Node), d.names.name(others[0]))
+				}
+			}
+			d.add(next, "no reachable leader for %d of %d shards of %s", v.Leaderless, v.Shards, v.Name)
 		}
 		var detached []uint64
 		for _, a := range v.Agents {

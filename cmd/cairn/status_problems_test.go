@@ -72,3 +72,18 @@ func TestStatusNamesCause(t *testing.T) {
 		}
 	}
 }
+
+func TestNextStepFitsUnreachableNode(t *testing.T) {
+	d := healthyDiagnosis()
+	d.status.Nodes[2].Reachable = false
+	d.status.ShardGroups[0].Agents[2].Leaders = 0
+	if got, want := d.diagnose(), "db3 may lead them: ask db2 with --host"; len(got) != 2 || got[1].Next != want {
+		t.Errorf("broken link: got %q, want a second problem with %q", got, want)
+	}
+	d = healthyDiagnosis()
+	d.status.Nodes[1].Supports = nil
+	d.status.Nodes[2].Reachable, d.status.Nodes[2].Error = false, "accepts connections, but does not respond in time"
+	if got, want := d.diagnose(), "kill -CONT"; len(got) != 1 || !strings.Contains(got[0].Next, want) {
+		t.Errorf("paused process: got %q, want one problem with %q", got, want)
+	}
+}
