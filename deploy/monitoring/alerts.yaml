@@ -97,7 +97,11 @@ groups:
           summary: "{{ $labels.instance }} sees frequent elections. Look for slow disks, lost packets or paused machines."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#leases-and-support
       - alert: CairnLeasesLost
-        expr: increase(cairn_leases_lost_total[10m]) > 3
+        # Each node that has restarted explains one loss.
+        expr: >-
+          increase(cairn_leases_lost_total[10m]) > 3
+          unless on (job) max by (job) (increase(cairn_leases_lost_total[10m]))
+          <= 3 + sum by (job) (changes(process_start_time_seconds[10m]) > bool 0)
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} keeps losing the support of other nodes."

@@ -90,3 +90,18 @@ tests:
           - {labels: '{job="cairn-bad", alertname="CairnRequestsFailing"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnWatchesBehind"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnWatchesRetrying"}', value: 1}
+  # A rolling restart of five nodes costs n1 the support of each peer once. A peer that keeps restarting is a problem.
+  - interval: 1m
+    input_series:
+      - {series: 'cairn_leases_lost_total{job="cairn-ok", instance="n1"}', values: 0 0 1 2 3 4x5}
+      - {series: 'process_start_time_seconds{job="cairn-ok", instance="n2"}', values: 0x1 120x8}
+      - {series: 'process_start_time_seconds{job="cairn-ok", instance="n3"}', values: 0x2 180x7}
+      - {series: 'process_start_time_seconds{job="cairn-ok", instance="n4"}', values: 0x3 240x6}
+      - {series: 'process_start_time_seconds{job="cairn-ok", instance="n5"}', values: 0x4 300x5}
+      - {series: 'cairn_leases_lost_total{job="cairn-bad", instance="n1"}', values: 0+1x10}
+      - {series: 'process_start_time_seconds{job="cairn-bad", instance="n2"}', values: 0+60x10}
+    promql_expr_test:
+      - expr: count by (job, alertname) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - {labels: '{job="cairn-bad", alertname="CairnLeasesLost"}', value: 1}
