@@ -32,13 +32,16 @@ func (c *Credentials) AcceptPlain(raw net.Conn) error {
 // AcceptTLS does the handshake of an incoming connection, and returns the verified caller. It closes raw later if the caller's credentials end.
 // After an error the caller of AcceptTLS must close raw.
 func (c *Credentials) AcceptTLS(ctx context.Context, raw net.Conn) (conn *tls.Conn, who caller.Caller, err error) {
+	v := c.view.Load()
 	defer func() {
+		if v.state.Trust == nil && errors.Is(err, pki.ErrUnknownPeer) {
+			return // a joining node cannot verify members until it has the CA, and they retry
+		}
 		// Probes of load balancers, the end of this node, and the start of its cluster are no reason to complain.
 		if err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) && err != errNoTokensYet {
 			c.complain(raw, err)
 		}
 	}()
-	v := c.view.Load()
 	if v.key == nil {
 		return nil, who, errNoTLS
 	}

@@ -253,6 +253,20 @@ func TestNodes(t *testing.T) {
 	want("node that has replaced another, but lost the response", joiner, n1, "node 10")
 }
 
+// Members dial a new node as soon as it is admitted, which is before it has the cluster's CA.
+func TestJoiningNodeDoesNotBlameMembers(t *testing.T) {
+	ca := newCA(1)
+	member, starting, foreign := newNode(t, 1, ca, Options{}), newNode(t, 2, ca, Options{}), newNode(t, 2, newCA(1), Options{})
+	starting.set(func(v *view) { v.state.Trust = nil })
+	member.known = registry{starting.record(0), foreign.record(0)}
+	if _, _, err, _ := starting.connect(t, member.dial); !errors.Is(err, pki.ErrUnknownPeer) || starting.log.Len() > 0 {
+		t.Errorf("node without a CA: got error %v, log %q; want a silent refusal", err, &starting.log)
+	}
+	if _, _, err, _ := foreign.connect(t, member.dial); !errors.Is(err, pki.ErrUnknownPeer) || foreign.log.Len() == 0 {
+		t.Errorf("node with another CA: got error %v, log %q; want a logged refusal", err, &foreign.log)
+	}
+}
+
 // A fake cluster receives a valid proof. It can neither return that to the joiner, nor relay it to the real cluster.
 func TestProofIsBoundToSession(t *testing.T) {
 	token := pki.NewToken()
