@@ -2,6 +2,7 @@ package allocator
 
 import (
 	"fmt"
+	"math"
 
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -113,6 +114,7 @@ func planDiversity(p *pass, v *view) (*proposal, reason) {
 
 // exchange finds the best pair of a voter to remove and a node to add. Among equally good voters, the one on the most loaded node goes, because
 // balancing would move it later anyway. If that node is busy, the range waits: balancing would bring back the replica that went instead.
+// A shard's leader goes last if its node leads no other: it is a database's primary, and a hand-over ends its sessions.
 func (p *pass) exchange(v *view, g Goal, below cost, because string) (*proposal, reason) {
 	var best *proposal
 	bestWorth, bestLess, held, found := worstCost(), 0.0, reasonNoNode, false
@@ -138,6 +140,9 @@ func (p *pass) exchange(v *view, g Goal, below cost, because string) (*proposal,
 			continue
 		}
 		less := p.targetLoad.deltaRemove(&p.s.nodes[out], v.e.bytes)
+		if out == v.e.leader && v.e.keyspace.Managed() && p.s.nodes[out].shardsLed == 1 {
+			less = math.Inf(1)
+		}
 		if c := now.compare(bestWorth); !found || c < 0 || c == 0 && (less < bestLess || less == bestLess && best == nil) {
 			best, bestWorth, bestLess, found = x, now, less, true
 		}

@@ -1,6 +1,7 @@
 package allocator_test
 
 import (
+	"slices"
 	"testing"
 	"time"
 
@@ -51,6 +52,23 @@ func TestBalanceHandsShardsOverOnlyForOtherShards(t *testing.T) {
 		}
 		if got, _ := allocator.Decide(s, 1, 10); len(got) != c.want {
 			t.Errorf("%s: got %+v, want %d hand-overs", name, got, c.want)
+		}
+	}
+}
+
+func TestDiversityKeepsThePrimary(t *testing.T) {
+	for leader, want := range map[base.NodeID]base.NodeID{1: 4, 4: 1} {
+		s := allocator.NewSnapshot()
+		for i, zone := range []string{"a", "b", "c", "a"} {
+			s.SetNode(allocator.Node{ID: base.NodeID(i + 1), State: allocator.Active, Locality: []allocator.Tier{{Key: "zone", Value: zone}}})
+		}
+		// Another range makes the primary's node the fuller one of its zone.
+		s.Put(allocator.Range{ID: 1, Keyspace: 100, Generation: 1, Leader: 2, Replicas: []allocator.Replica{{Node: leader}, {Node: 2}, {Node: 3}}})
+		s.Put(allocator.Range{
+			ID: 100, Keyspace: base.KeyspaceID(101).AsManaged(), Generation: 1, Leader: leader, Replicas: []allocator.Replica{{Node: 1}, {Node: 2}, {Node: 4}},
+		})
+		if got, _ := allocator.Decide(s, 1, 1); len(got) != 1 || !slices.Equal(got[0].Removes, []base.NodeID{want}) {
+			t.Errorf("leader %s: got %+v, want the removal of the copy on %s", leader, got, want)
 		}
 	}
 }
