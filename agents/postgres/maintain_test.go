@@ -3,6 +3,7 @@
 package postgres_test
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -77,6 +78,34 @@ func TestUpdateRestartsStandbys(t *testing.T) {
 	c.awaitOutput("shard show pg/0", "an update of PostgreSQL: applied when the server restarts at its next hand-over")
 	c.transfer(c.others(c.healthy())[0])
 	awaitUpdated(c.machines)
+}
+
+func TestRestartedStandbyReportsItsPosition(t *testing.T) {
+	c := startCluster(t, nil)
+	p := c.healthy()
+	m := c.others(p)[0]
+	written := p.exec("select pg_current_wal_flush_lsn()")
+	checkPosition := func() error {
+		var report struct{ LSN string }
+		c.await("a standby", func() error {
+			body, err := m.get("/replica")
+			return errors.Join(err, json.Unmarshal([]byte(body), &report))
+		})
+		if p.exec(fmt.Sprintf("select ('%s'::pg_lsn >= '%s')::text", report.LSN, written)) != "true" {
+			return fmt.Errorf("got position %s, want at least %s", report.LSN, written)
+		}
+		return nil
+	}
+	c.await("the WAL", checkPosition)
+	before := m.postmaster()
+	m.killPostmaster()
+	c.await("another server", func() error {
+		if out, err := m.query("select count(*) from pg_stat_wal_receiver where status = 'streaming'"); out != "1" || m.postmaster() == before {
+			return errors.Join(err, errors.New("no new server streams"))
+		}
+		return nil
+	})
+	c.must(checkPosition())
 }
 
 func TestRestartCommandReplacesAgent(t *testing.T) {

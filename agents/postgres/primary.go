@@ -173,7 +173,7 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 
 // upkeep repairs settings and slots. Its errors are no reason to replace the primary.
 func (p *primary) upkeep(ctx context.Context, conn *pgx.Conn) {
-	module, err := p.in.inspectSettings(ctx, conn, "at its next hand-over: cairn shard transfer")
+	module, err := p.in.inspectSettings(ctx, conn, "at its next hand-over: cairn shard transfer SHARD --to NODE")
 	if err == nil {
 		p.fenced.Store(module)
 	}

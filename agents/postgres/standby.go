@@ -176,7 +176,8 @@ func (s *standby) sample(ctx context.Context) bool {
 		if streaming {
 			o.healthyAt, o.starts = time.Now(), 0
 			o.lag = max(0, int64(r.Heard-r.Replayed))
-			o.Held.Position, o.Held.Heard = shard.Position{Epoch: r.Timeline, Offset: r.Flushed}, shard.Position{Epoch: r.Timeline, Offset: r.Heard}
+			// A receiver starts at the beginning of a segment, and reports that until the leader has sent new WAL.
+			o.Held.Position, o.Held.Heard = shard.Position{Epoch: r.Timeline, Offset: max(r.Flushed, r.Replayed)}, shard.Position{Epoch: r.Timeline, Offset: r.Heard}
 		}
 	})
 	return streaming
@@ -331,7 +332,7 @@ func (s *standby) upkeep(task context.Context) error {
 	st, local := s.state.Load(), s.local.conn
 	mayRestart, when := st.Adopted != s.copy.Epoch, "as soon as all other standbys stream"
 	if !mayRestart {
-		when = "after the first hand-over: cairn shard transfer"
+		when = "after the first hand-over: cairn shard transfer SHARD --to NODE"
 	}
 	if _, err := s.inspectSettings(ctx, local, when); err != nil || st.Paused {
 		return err
