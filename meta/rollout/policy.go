@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode"
 
 	"google.golang.org/protobuf/proto"
 
@@ -54,7 +55,7 @@ func checkPolicy(r *metapb.Rollout) error {
 			return fmt.Errorf("the URL of a check must not have a user or password, because viewers and debug bundles show it: " +
 				"use a program in the directory checks of each node's store")
 		}
-		if len(check) > maxCheckBytes || !IsURL(check) && document.CheckName(check) != nil {
+		if len(check) > maxCheckBytes || strings.ContainsFunc(check, unicode.IsControl) || !IsURL(check) && document.CheckName(check) != nil {
 			return fmt.Errorf("invalid check %q: want an HTTP URL, or the name of a program in the directory checks of each node's store", check)
 		}
 	}

@@ -306,6 +306,13 @@ func TestChecksTellFailureFromSilence(t *testing.T) {
 	}
 }
 
+// A checked server chooses its status line, which commands print on an admin's terminal.
+func TestReportedTextHasNoControlCharacters(t *testing.T) {
+	if got, want := clip("503 \x1b[2Ja\u009b2J\r\nb\a"), "503 [2Ja 2J b"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
 func TestFileKeepsModeAndLinkAndReturnsToOriginal(t *testing.T) {
 	dir := t.TempDir()
 	path, reloads := filepath.Join(dir, "real"), filepath.Join(dir, "reloads")

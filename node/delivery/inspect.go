@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync"
 	"time"
+	"unicode"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/meta/rollout"
@@ -168,9 +169,10 @@ func output(cmd *exec.Cmd) (string, error) {
 	return strings.TrimSpace(string(<-printed)), err
 }
 
-// clip returns at most maxText bytes of valid UTF-8 on one line.
+// clip returns at most maxText bytes of valid UTF-8 on one line. It drops control characters, because commands print the text on a terminal.
 func clip(s string) string {
-	return strings.Join(strings.Fields(strings.ToValidUTF8(s[:min(len(s), maxText)], "?")), " ")
+	separates := func(r rune) bool { return unicode.IsSpace(r) || unicode.IsControl(r) }
+	return strings.Join(strings.FieldsFunc(strings.ToValidUTF8(s[:min(len(s), maxText)], "?"), separates), " ")
 }
 
 func clipAll(all []string, limit int) (out []string) {
