@@ -91,6 +91,8 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID)
 			if st.Descriptor.GetShard() == nil || st.Descriptor.ShardLeader.GetNodeId() == uint64(to) { // a shard's copy takes over after its replica
 				return nil
 			}
+		case st.Descriptor.GetShard() != nil && st.LeaderNode != 0 && st.LeaderNode != m.cfg.Node:
+			return status.Errorf(codes.Aborted, "the leader of %s is now %s: see the reason with cairn shard show %[1]s, and try again", id, st.LeaderNode)
 		case !ok || st.LeaderNode != 0 && st.LeaderNode != m.cfg.Node:
 			return status.Errorf(codes.Aborted, "the leader of %s is now %s: try again", id, st.LeaderNode)
 		}
@@ -101,7 +103,7 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID)
 		case <-tick.C:
 		case <-ctx.Done():
 			if st.Descriptor.GetShard() != nil {
-				return status.Errorf(codes.Unavailable, "hand-over to %s timed out for %s: see the reason with cairn range show %[2]s", to, id)
+				return status.Errorf(codes.Unavailable, "hand-over to %s timed out for %s: see the reason with cairn shard show %[2]s", to, id)
 			}
 			return status.Errorf(codes.Unavailable, "transfer of leadership to %s timed out for %s: the node may be down, or its replica behind; check with cairn range why %[2]s", to, id)
 		}
