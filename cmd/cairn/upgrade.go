@@ -67,7 +67,7 @@ func newUpgradeStatus(e env) *cobra.Command {
 		case err != nil:
 			next += out.nodes.withNames(status.Convert(err).Message())
 		case final.Version == cluster.Version:
-			next = "all nodes run it"
+			next = "all nodes run it" + mixedPatchesHint(v.Nodes)
 		default:
 			v.CanFinalize, next = final.Version, fmt.Sprintf("all nodes run %s; going back is possible until cairn upgrade finalize", final.Version)
 		}
@@ -84,6 +84,16 @@ func newUpgradeStatus(e env) *cobra.Command {
 		return out.value(v, "cluster version %s; %s\n", cluster.Version, next)
 	})
 	return c
+}
+
+// mixedPatchesHint returns a remark if the nodes run different binaries of the cluster's version, as after a machine was replaced from an old image.
+func mixedPatchesHint(nodes []versionView) string {
+	for _, n := range nodes {
+		if n.Version != nodes[0].Version {
+			return ", but in different releases: choose one with cairn upgrade start VERSION"
+		}
+	}
+	return ""
 }
 
 func newUpgradeStart(e env) *cobra.Command {
