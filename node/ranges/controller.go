@@ -11,10 +11,8 @@
 package ranges
 
 import (
-	"cmp"
 	"context"
 	"log/slog"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -25,7 +23,6 @@ import (
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
@@ -145,31 +142,6 @@ func (c *Controller) size(d *metapb.RangeDescriptor) (int64, error) {
 		return c.shards.Bytes(base.RangeID(d.RangeId)), nil
 	}
 	return c.store.Size(d)
-}
-
-// candidates returns the nodes that can take a new replica of a keyspace now, starting with those that have the fewest, as far as this node knows. If some
-// nodes have a storage agent for the keyspace, it returns only these.
-func (c *Controller) candidates(ctx context.Context, keyspace string) (out []base.NodeID) {
-	down := c.unreachable()
-	load := c.store.Replicas()
-	var withAgent []base.NodeID
-	records, err := systable.Nodes(ctx, c.router)
-	if err != nil {
-		records = c.nodes.Nodes() // may lack nodes that have just joined
-	}
-	for _, r := range records {
-		if id := base.NodeID(r.NodeId); r.State == metapb.NodeState_NODE_STATE_ACTIVE && !slices.Contains(down, id) {
-			out = append(out, id)
-			if slices.ContainsFunc(r.Agents, func(a *metapb.StorageAgent) bool { return a.Group == keyspace }) {
-				withAgent = append(withAgent, id)
-			}
-		}
-	}
-	if len(withAgent) > 0 {
-		out = withAgent
-	}
-	slices.SortFunc(out, func(a, b base.NodeID) int { return cmp.Or(cmp.Compare(load[a], load[b]), cmp.Compare(a, b)) })
-	return out
 }
 
 // unreachable returns the nodes that cannot be reached now. A node without any traffic so far counts as reachable; the first message will show whether it is.

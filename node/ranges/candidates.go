@@ -1,0 +1,63 @@
+package ranges
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/systable"
+)
+
+// candidates implements KeyspacesConfig.Nodes. The planner corrects the first placement later, but that copies a shard a second time.
+func (c *Controller) candidates(ctx context.Context, keyspace string) []base.NodeID {
+	records, err := systable.Nodes(ctx, c.router)
+	if err != nil {
+		records = c.nodes.Nodes() // may lack nodes that have just joined
+	}
+	down, load := c.unreachable(), c.store.Replicas()
+	records = slices.DeleteFunc(slices.Clone(records), func(r *metapb.NodeRecord) bool {
+		return r.State != metapb.NodeState_NODE_STATE_ACTIVE || slices.Contains(down, base.NodeID(r.NodeId))
+	})
+	slices.SortFunc(records, func(a, b *metapb.NodeRecord) int {
+		return cmp.Or(cmp.Compare(load[base.NodeID(a.NodeId)], load[base.NodeID(b.NodeId)]), cmp.Compare(a.NodeId, b.NodeId))
+	})
+	return firstPlaces(records, keyspace)
+}
+
+// firstPlaces chooses the nodes for the first replicas of a keyspace: those with a storage agent for it, if there are any, and no cordoned ones, if enough
+// others remain. It keeps their order, except that neighbors in the result are in different localities where possible.
+func firstPlaces(nodes []*metapb.NodeRecord, keyspace string) (out []base.NodeID) {
+	omit := func(atLeast int, unwanted func(*metapb.NodeRecord) bool) {
+		if rest := slices.DeleteFunc(slices.Clone(nodes), unwanted); len(rest) >= atLeast {
+			nodes = rest
+		}
+	}
+	omit(1, func(r *metapb.NodeRecord) bool {
+		return !slices.ContainsFunc(r.Agents, func(a *metapb.StorageAgent) bool { return a.Group == keyspace })
+	})
+	omit(replicas, func(r *metapb.NodeRecord) bool { return r.Cordoned || r.Draining })
+
+	var chosen []*metapb.NodeRecord
+	closeness := func(r *metapb.NodeRecord) (tiers int) {
+		for _, neighbor := range chosen[max(0, len(chosen)-replicas+1):] {
+			tiers += sharedTiers(r, neighbor)
+		}
+		return tiers
+	}
+	for nodes = slices.Clone(nodes); len(nodes) > 0; {
+		next := slices.MinFunc(nodes, func(a, b *metapb.NodeRecord) int { return cmp.Compare(closeness(a), closeness(b)) })
+		nodes = slices.DeleteFunc(nodes, func(r *metapb.NodeRecord) bool { return r == next })
+		chosen, out = append(chosen, next), append(out, base.NodeID(next.NodeId))
+	}
+	return out
+}
+
+// sharedTiers returns the number of leading tiers in which the localities of two nodes agree.
+func sharedTiers(a, b *metapb.NodeRecord) (n int) {
+	for n < min(len(a.Locality), len(b.Locality)) && a.Locality[n].Value == b.Locality[n].Value {
+		n++
+	}
+	return n
+}
