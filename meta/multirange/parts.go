@@ -3,6 +3,7 @@ package multirange
 import (
 	"bytes"
 	"errors"
+	"math"
 
 	"google.golang.org/protobuf/proto"
 
@@ -50,7 +51,7 @@ func (p *parts) next() *pb.RangeRequest {
 	case !eval.InKeyOrder(p.req):
 		part.Limit, part.SortOrder, part.SortTarget = 0, pb.RangeRequest_NONE, pb.RangeRequest_KEY
 		part.KeysOnly = part.KeysOnly && p.req.SortTarget != pb.RangeRequest_VALUE
-	case p.req.Limit > 0:
+	case p.req.Limit > 0 && p.req.Limit < math.MaxInt64: // one more than that would overflow
 		if part.Limit = p.req.Limit + 1 - int64(len(p.kvs)); part.Limit <= 0 {
 			part.Limit, part.CountOnly = 0, true // the remaining keys are only counted
 		}
