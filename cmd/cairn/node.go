@@ -168,7 +168,7 @@ func (v *nodesView) table(names *nodeDirectory) [][]string {
 	rows := [][]string{{"NODE", "ID", "ADDRESS", "LOCALITY", "STATE", "FLAGS", "VERSION", "REPLICAS", "LEADERS", "DISK", "HEARTBEAT", "REASON"}}
 	for _, n := range v.Nodes {
 		replicas, leaders, disk, heartbeat := "-", "-", "-", "-"
-		if l := n.Load; l != nil {
+		if l := n.Load; l != nil && n.State != "left" && n.State != "replaced" {
 			replicas, leaders = strconv.FormatUint(l.Replicas, 10), strconv.FormatUint(l.Leaders, 10)
 			if n.State == "suspect" || n.State == "failed" {
 				leaders = "-" // the load is that of its last heartbeat

@@ -56,7 +56,7 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 				return fmt.Errorf("cannot write %s", launchFile(store))
 			}
 		case err != nil:
-			return &exitError{max(code, exitFailed), fmt.Sprintf("the node has ended: %v (%s selects its version)", err, launchFile(store))}
+			return &exitError{max(code, exitFailed), fmt.Sprintf("the node has ended: %v; look for the cause above this line (%s selects its version)", err, launchFile(store))}
 		default:
 			return nil
 		}
