@@ -51,7 +51,7 @@ type group struct {
 	lastTick        base.Instant
 
 	heapIndex        int          // index in the heap of deadlines, or -1
-	deadline         base.Instant // minimum of the times below
+	deadline         base.Instant // when the next timer fires; see updateDeadline
 	nextTick         base.Instant // on a leader
 	electionAt       base.Instant // on other replicas
 	campaignedAt     base.Instant // start of the last campaign after an election timeout

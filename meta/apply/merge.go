@@ -14,6 +14,8 @@ import (
 // Merge extends the left descriptor and deletes the right-hand range's local state in the same batch. The command carries the state of the right
 // range, because the log of the left must not depend on anything else. The proposer must ensure that the right range's keys are present and
 // durable on all replicas. The store checks this.
+//
+// Neither range may have an intent: the left range's revision must stay below its intent's ceiling (meta/txn), and a merge may raise that revision.
 
 // freeze stops all changes to the range, so that its left neighbor can subsume it.
 func (p *pass) freeze(c *kvpb.Freeze) (cmdResult, error) {

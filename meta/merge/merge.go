@@ -1,8 +1,8 @@
-// Package merge merges two neighbouring ranges, or completes a merge that another node began. A Run is a stepped value: Next returns what to do, the driver does it and reports
+// Package merge merges two neighbouring ranges, or ends a merge that another node began. A Run is a stepped value: Next returns what to do, the driver does it and reports
 // the result, until Next returns Done. The node and the simulator drive the same code.
 //
 // docs/life-of-a-split.md explains the steps, and why no crash leaves a gap or an overlap. In short: Begin freezes the right range, lets its nodes confirm that they have all of it on
-// disk, and lets the left range subsume it. If that fails, the left range's log records that the merge is abandoned, and only then does the right range unfreeze. Resume completes
+// disk, and lets the left range subsume it. If that fails, the left range's log records that the merge is abandoned, and only then does the right range unfreeze. Resume ends
 // the merge of a range that stays frozen after its driver died. Finish lets the left range change again, once most replicas of the right range are gone.
 //
 // A Run holds no state that could be lost. Several may run for one range, on several nodes, because each step names the generation that it expects.
@@ -81,7 +81,7 @@ func Begin(left, right *metapb.RangeDescriptor) *Run {
 	return r
 }
 
-// Resume completes the merge that right is frozen for.
+// Resume ends the merge that right is frozen for. It never proposes the merge: unless that has already happened, it abandons it and unfreezes right.
 func Resume(right *metapb.RangeDescriptor) *Run {
 	r := &Run{right: right, budget: tries}
 	if !desc.IsFrozen(right) {

@@ -95,7 +95,7 @@ func (m *Keyspaces) MergeNow(ctx context.Context, left, right *metapb.RangeDescr
 	return m.drive(ctx, merge.Begin(left, right))
 }
 
-// ResumeMerge completes or abandons the merge for which right is frozen. It returns no range if the merge was abandoned.
+// ResumeMerge abandons the merge for which right is frozen, unless it has already happened. It returns no range if the merge was abandoned.
 func (m *Keyspaces) ResumeMerge(ctx context.Context, right *metapb.RangeDescriptor) (*metapb.RangeDescriptor, error) {
 	return m.drive(ctx, merge.Resume(right))
 }

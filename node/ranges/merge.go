@@ -16,8 +16,8 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 )
 
-// finishMerge completes a merge that another node started, if the range is part of one. It returns true if there is none. Merges normally freeze a range
-// for a few round trips only, so finishMerge leaves a frozen range alone for MergePatience.
+// finishMerge ends an interrupted merge, if the range is part of one: it abandons an undecided merge, and finishes an applied one. It returns true if there
+// is none. Merges normally freeze a range for a few round trips only, so finishMerge leaves a frozen range alone for MergePatience.
 func (c *Controller) finishMerge(ctx context.Context, s *state, d *metapb.RangeDescriptor) (none bool) {
 	id := base.RangeID(d.RangeId)
 	end := c.keyspaces.ResumeMerge

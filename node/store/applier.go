@@ -140,7 +140,7 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 	a.s.proposals.applied.Add(entriesOf(queue))
 	for i := range queue {
 		if r := a.s.replica(queue[i].Range); r != nil {
-			if r.publish() || len(a.results[i].Merges) > 0 { // versions of a merged range may be compacted less far than the mark
+			if r.publish() || len(a.results[i].Merges) > 0 { // a merge keeps the higher compaction mark, so one half may have versions to remove
 				a.s.compactor.signal()
 			}
 			a.s.bulk.follow(queue[i].Range, r.view.Load())

@@ -71,6 +71,10 @@
 // If L restarts, its lease ends with the process. If R pauses, its clock continues. Clocks are never compared with each
 // other.
 //
+// A lease that is lent to a storage agent cannot be revoked at once, and may outlast the process. Then the node delays
+// its votes, releases and, after a restart, its requests for support until the loan ends: see raftgroup/lent.go and
+// meta/lending.
+//
 // # Why no follower stays bound forever
 //
 // A fortified follower has no election timer. While the nodes support each other, it waits for a message that its
