@@ -69,7 +69,7 @@ func (c *Counters) Unmarshal(b []byte) error {
 type Env struct {
 	Range      base.RangeID // the range whose leases are used; not needed by commands without a lease
 	Keyspace   base.KeyspaceID
-	Converted  bool   // revisions are times, although Keyspace is a single one
+	Converted  bool   // Keyspace was created as a single one, but is being or has been converted to a sharded one: revisions are times
 	Start, End []byte // the range's span of user keys; an empty End means the end of the keyspace
 
 	// Counters are those of the reader's state. A write with an effect raises Revision, a compaction raises Compacted.

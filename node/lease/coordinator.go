@@ -149,6 +149,7 @@ func (c Coordinator) detach(l *kvpb.LeaseRecord, span *kvpb.LeaseSpan) (revision
 }
 
 // Write proposes a client's write. A range knows the leases that are anchored in it or attached to it. One that it does not know may be anchored elsewhere.
+// Only the simulator calls Write: node/server proposes the write itself, and calls Leases.WriteAttached after a refusal.
 func (c Coordinator) Write(key []byte, cmd *kvpb.Command) (proto.Message, error) {
 	msg, err := c.Propose(key, cmd)
 	if !c.Keyspace.Splits() || !NotFound(err) {
@@ -218,7 +219,7 @@ func (c Coordinator) attach(key []byte, id int64, r *metapb.RangeDescriptor, obs
 	return err
 }
 
-// TimeToLive returns how long a lease lasts if it is not kept alive; Remaining is -1 if it does not exist.
+// TimeToLive returns how long a lease lasts if it is not kept alive; RemainingSeconds is -1 if it does not exist.
 func (c Coordinator) TimeToLive(id int64) (*rangepb.QueryLeasesResponse, error) {
 	return c.Query(eval.LeaseAnchor(id), &rangepb.QueryLeasesRequest{TimeToLive: id})
 }

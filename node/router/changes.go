@@ -132,6 +132,7 @@ func (s *servedStream) changes(id base.RangeID, until base.Instant, timeout time
 
 // Close advances the revision of idle ranges to the current time, or to the requested minimum if a faster clock wrote it, so that all later writes
 // there have higher revisions. Each range gets one log entry. Ranges that fail are skipped; Close returns one of their errors if all failed.
+// It closes revisions for watches (meta/watchhub/closing.go), not the Router: Stop does that.
 func (r *Router) Close(ctx context.Context, ks base.KeyspaceID, quiet []watchhub.IdleSpan) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()

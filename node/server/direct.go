@@ -95,7 +95,8 @@ func (d *directCall) admit() (err error) {
 	return err
 }
 
-// KeyspaceOf implements auth.Keyspaces for the keyspaces of clients that are known without waiting.
+// KeyspaceOf implements auth.Keyspaces for the keyspaces of clients that are known without waiting. It never returns `sys`, which findKeyspace refuses,
+// so a direct read does not need hideSecrets.
 func (m *directMethod) KeyspaceOf(ctx context.Context, _ *auth.Method) (base.KeyspaceID, string, error) {
 	name := m.s.cfg.keyspaceName(ctx)
 	ks, err := m.s.cfg.findKeyspace(m.cancelled, name)

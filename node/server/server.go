@@ -1,5 +1,8 @@
 // Package server implements the gRPC services of a node, and serves HTTP: it decodes a request, calls a part of the node, and encodes the response. It holds
 // no cluster state. Handlers use the node through Parts, and errors.go converts all errors.
+//
+// A call passes admission.go and authorize.go, and then reaches its handler. For etcd's API, start at kv.go (direct.go is its fast path), watch.go,
+// lease.go and keepalive.go. Server.register lists the other services.
 package server
 
 import (

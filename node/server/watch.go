@@ -94,7 +94,8 @@ type watchStream struct {
 	weights watchWeights
 }
 
-// watchWeights remembers the weights with which a stream's watches count against the limit. The node answers requests to create them in order.
+// watchWeights remembers how much each watch of a stream counts against the caller's limit of watches: 1, or more for long keys (auth.Pass.AddWatch).
+// A request may not have a watch ID yet, so it is matched with its response by order.
 type watchWeights struct {
 	unanswered []int64
 	heavy      map[int64]int64 // by the id of a watch; others have the weight 1
@@ -133,7 +134,8 @@ func (w *watchStream) receive() error {
 			<-w.stream.Context().Done() // the client sends no more requests, but still receives
 			return w.stream.Context().Err()
 		case errors.Is(err, rpctypes.ErrGRPCPermissionDenied):
-			_ = w.count(0) // the refusal ends it
+			// checkedStream has refused a request to create a watch. Count it anyway, because every refusal releases a weight.
+			_ = w.count(0)
 			w.refuse(rpctypes.ErrGRPCPermissionDenied)
 			continue
 		case err != nil:
