@@ -3,10 +3,16 @@
 // Agent implements shard.Storage with PostgreSQL's own means: streaming replication with a quorum of synchronous standbys, promotion, pg_rewind and
 // pg_basebackup. docs/postgres.md is the tutorial, and docs/rfc/0011-postgres.md has the argument for its safety.
 //
+// In this package, the Epoch of a shard.Position is a PostgreSQL timeline (shard.Copy.History), and its Offset is an LSN. Do not compare it with
+// shard.Copy.Epoch, which is Cairn's epoch.
+//
 //	agent.go      the calls of Cairn; start here
 //	instance.go   one copy, and its background task
+//	state.go      the phases of a copy, and its durable state
 //	fence.go      stop replication, and find the position
 //	lead.go       promote, and change the members
+//	timeline.go   give each leader a unique timeline
+//	quorum.go     the rule for acknowledgements: synchronous_standby_names
 //	yield.go      hand over
 //	primary.go    watch a primary and its lease
 //	standby.go    keep a standby streaming

@@ -45,7 +45,8 @@ func (in *instance) accept(ctx context.Context, e shard.Epoch) error {
 	return in.update(func(s *state) { s.Epoch = e })
 }
 
-// disconnect returns when a standby receives no WAL, and cannot connect again.
+// disconnect returns when a standby receives no WAL, and cannot connect again. The empty role empties the receiver's password file, which takes effect
+// without a reload (see writePassfile).
 func (in *instance) disconnect(ctx context.Context) error {
 	if err := in.configure(role{}); err != nil {
 		return err

@@ -20,7 +20,7 @@ func (in *instance) lead(ctx context.Context, c shard.Copy) (err error) {
 	if p := in.primary.Load(); p != nil && p.epoch == c.Epoch { // a hand-over was cancelled before it reached the agent
 		return p.confirm(ctx, c)
 	}
-	if in.state.Load().Attached == c.Epoch {
+	if in.state.Load().Attached == c.Epoch { // it was promoted at this epoch before, and each epoch has only one timeline
 		return fmt.Errorf("the server has stopped during epoch %d", c.Epoch)
 	}
 	start := time.Now()
@@ -275,7 +275,8 @@ func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 	return nil
 }
 
-// setRule returns a session that started after the server had loaded the rule for c.
+// setRule returns a session that started after the server had loaded the rule for c. previous is the rule that it replaces; if that is empty, commits
+// did not wait for standbys so far.
 func (in *instance) setRule(ctx context.Context, c shard.Copy, previous string) (*pgx.Conn, error) {
 	if err := in.markPrimary(c); err != nil {
 		return nil, err

@@ -34,7 +34,7 @@ const (
 type state struct {
 	Phase    phase
 	Epoch    shard.Epoch // lower epochs are refused
-	Attached shard.Epoch // at this epoch, the copy's WAL was found to be a prefix of the primary's
+	Attached shard.Epoch // at this epoch, the copy became the primary, or its WAL was found to be a prefix of the primary's
 	Floor    shard.Position
 	SystemID uint64 // of the data directory
 	WasWhole bool   // a lost copy is whole again if its directory returns, for example with a volume that is mounted late
