@@ -4,6 +4,8 @@
 // the agent confirms that it has stopped, or the deadline passes, the node must keep the promises behind these leases: see Lender.Lent.
 //
 // Leases with the same followers expire together. A renewal therefore looks at one lease per set of followers, and idle shards cost nothing.
+//
+// node/store/lent.go reports the leases to a Lender, node/shards/agent.go sends its requests, and shard/agent receives them.
 package lending
 
 import (

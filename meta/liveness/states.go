@@ -2,10 +2,14 @@
 // transitions from the heartbeats of all nodes. The package is pure: records, heartbeats and time go in, changed records and reasons come out.
 //
 //	joining → active ⇄ suspect → failed → active again, under a higher epoch
-//	          active → leaving → left
+//	active, suspect → leaving → left, or active again if it is recommissioned
+//	joining, suspect, failed, leaving → left, if an operator removes it
+//	any state but left → replaced, if a new store takes over its address
 //
-// A node can be cordoned or draining in any state. Every change increments the record's generation, so of two concurrent changes one fails. A change that
-// fences the node (failed, left, replaced) also increments its epoch. A node that learns of a higher epoch stops serving until it has announced itself again.
+// Left and replaced are final. In all other states, a node can also be cordoned or draining.
+//
+// Every change increments the record's generation, so of two concurrent changes one fails. A change that fences the node (failed, left, replaced) also
+// increments its epoch. A node that learns of a higher epoch stops serving until it has announced itself again.
 package liveness
 
 import (

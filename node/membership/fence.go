@@ -18,6 +18,8 @@ import (
 // than its own, it stops serving until it has announced itself again. A node that was removed or replaced never serves again. Its replicas continue
 // meanwhile: what Raft allows them to do is safe, and they are removed like any others.
 //
+// The clients are those of Cairn's API. The database's shards do not consult the Fence: their leaders depend only on their leases.
+//
 // The node stores an epoch before it serves under it, so a restarted process knows the epoch.
 type Fence struct {
 	cfg    FenceConfig

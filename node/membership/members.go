@@ -57,7 +57,7 @@ type Reporter interface {
 	OnTargets(t *metapb.Targets, age time.Duration)
 }
 
-// Driver is the side of the leader of `sys`. ops.Manager implements it.
+// Driver runs rollouts on the leader of `sys`: it reads the report in a heartbeat, and returns that node's targets. ops.Manager implements it.
 type Driver interface {
 	OnHeartbeat(*metapb.HeartbeatRequest) *metapb.Targets
 }
