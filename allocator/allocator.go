@@ -2,7 +2,7 @@
 // ranges. Decide returns decisions, each with its reason, the nodes that were compared, and the range generation that it is valid for.
 //
 // The package imports only internal/base and the standard library. The same planner serves a live cluster (meta/scheduler), what-if
-// questions, and simulated clusters (allocator/simulate).
+// questions, and simulated clusters (allocator/simulate). Start reading at doc.go, which has the algorithm and a map of the files.
 package allocator
 
 import (
@@ -41,7 +41,7 @@ type Node struct {
 	Slow string
 	// SlowFor is how long it has been slow.
 	SlowFor time.Duration
-	// Overloaded is the reason why the node takes part in no further moves now, such as high write latency. Empty if it does.
+	// Overloaded is the reason why moves avoid the node now, such as high write latency, or empty. Urgent repairs use it if they find no other.
 	Overloaded string
 	// OverloadLasts reports that waiting has not helped. The node then takes the replicas of a leaving node that no other can take, one at a time.
 	OverloadLasts bool
@@ -132,8 +132,8 @@ type Policy struct {
 	Imbalance    float64 // allowed deviation from the fair share before anything is moved for balance: 0.05
 	NoBalance    bool
 	// FailedShare is the share of nodes that may be suspect or failed at once. Above it nothing is replaced, and above half of it
-	// replacements are slow. The same limits apply within each value of the locality tier FailedTier: a zone that disappears as a whole
-	// usually means a network fault. A tier that no node has turns this off.
+	// replacements are slow. Within one value of the locality tier FailedTier, both limits only slow replacements (guard.go): a zone that
+	// disappears as a whole usually means a network fault. A tier that no node has turns this off.
 	FailedShare float64
 	FailedTier  string
 	// SlowAfter is how long a node may be slow before its replicas leave. If more than SlowShare of the nodes are slow, the cause is

@@ -20,7 +20,7 @@ package allocator
 //	pass.go                one call of Decide; whether a change keeps a quorum at every step
 //	place.go               choosing a node
 //	guard.go               limits when many nodes fail together
-//	goal_*.go              the goals, in the order of Goal
+//	goal_*.go              the goals; goalsByPriority in pass.go has their order
 //	target_load.go         each node's fair share, and the imbalance
 //	explain.go sieve.go    why a range is where it is
 //	impact.go forecast.go  what would happen if nodes stopped, or the policy changed

@@ -24,7 +24,7 @@ func goalsByPriority() [11]goal {
 		{GoalFactor, wantsFactor, planFactor},
 		{GoalConstraint, wantsConstraint, planConstraint},
 		{GoalDiversity, wantsDiversity, planDiversity},
-		{GoalBalance, wantsRoom, planRoom},
+		{GoalBalance, wantsRoom, planRoom}, // only full disks; pass.balance does the rest
 		{GoalLeader, wantsLeader, planLeader},
 		{GoalSplit, wantsSplit, planSplit},
 	}
@@ -76,6 +76,7 @@ func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []Withheld) {
 	p := newPass(s, seed, limit)
 	p.classifyDirty()
 	for b := range s.pending {
+		// Balancing starts from nodes, so it has no bucket. Replicas are balanced just before the first bucket of GoalLeader, leaders after the last bucket.
 		if b == int(bucketOf(GoalLeader, true)) && !s.nodesDirty() {
 			p.balance()
 		}

@@ -111,7 +111,7 @@ func (s *State) member(id uint64) *metapb.NodeRecord {
 	return s.Nodes[i]
 }
 
-// scope returns the members that take part in a rollout, sorted.
+// scope returns the members that take part in a rollout, sorted. Callers pass an empty rollout of kind config to get all members.
 func (s *State) scope(r *metapb.Rollout) (ids []uint64) {
 	for _, n := range s.Members() {
 		if r.Kind == config && !has(r.Exempt, n.NodeId) || has(r.Scope, n.NodeId) {

@@ -145,7 +145,8 @@ func (s *step) evidence(id uint64) (rating int) {
 	return rating
 }
 
-// tell gives the batch its target. It judges safety only when all schedulers know of the reservation, because an earlier decision could still move a replica.
+// tell gives the batch its target. It judges safety only after the policy's settle time, because an earlier decision could still move a replica to the batch.
+// The schedulers confirm nothing: within that time they withdraw such moves, or their assignments expire (operation.OperationSettle).
 func (s *step) tell() *Change {
 	if up := filter(s.op.Nodes, s.up); len(up) < len(s.op.Nodes) && !s.r.Reverting {
 		return s.change("released "+operation.FormatNodes(s.op.Nodes)+": a node went down", release)

@@ -10,6 +10,13 @@
 //
 // Two Schedulers may be active for one range at the same time. An assignment names the generation that it is valid for, and the range's leader
 // follows it only from there (change.Assignment). A reservation names its Scheduler, and the node counts all of them (Reservations).
+//
+//	step.go          Step, and when to plan; start here
+//	known.go         the inputs: descriptors, nodes, policies, operations, reports
+//	ledger.go        decisions in flight: reserve, assign, finish
+//	withdraw.go      abandoned decisions
+//	reservations.go  the receiving node's side
+//	throttle.go      slows a node's snapshots; pacer.go pauses its copying of shards
 package scheduler
 
 import (

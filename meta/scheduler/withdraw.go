@@ -13,7 +13,8 @@ import (
 // flight. Until then, nothing else is decided for the range, nothing is balanced anywhere, and reservations stay, because replicas may still move. If the leader does
 // not answer, the assignment expires by itself.
 //
-// A Scheduler that ends withdraws nothing. It may not know that it lost the index range, and its successor waits until all assignments have expired.
+// A Scheduler that ends withdraws nothing. It may not know that it lost the index range. Its assignments expire, usually during the successor's
+// DecideGrace. One that lasts longer is safe: see the package comment.
 
 // abandonment is the reason why an entry ends.
 type abandonment struct {

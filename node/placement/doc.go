@@ -1,4 +1,4 @@
-// Package placement decides where replicas and leaders go (docs/rfc/0004-placement.md).
+// Package placement runs the schedulers, which decide where replicas and leaders go (docs/rfc/0004-placement.md).
 //
 // Each index range, root or a range of meta, has a scheduler on its leader: a Scheduler of meta/scheduler, which decides for all ranges listed
 // there. This package runs the schedulers (runner.go). It feeds them the index (index.go), the state of the nodes, and the stored
