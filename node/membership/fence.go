@@ -172,7 +172,7 @@ func (f *Fence) Learn(r *metapb.NodeRecord) {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.over || r.Epoch <= f.heard {
+	if f.over || r.Epoch <= max(f.heard, f.epoch) {
 		return
 	}
 	f.heard = r.Epoch

@@ -122,6 +122,15 @@ func TestFenceOpensAfterAnnouncement(t *testing.T) {
 	}
 }
 
+// A node that was declared failed while it was down learns its new epoch from the response to its announcement.
+func TestFenceStaysOpenAtItsOwnEpoch(t *testing.T) {
+	w := newFenceWorld(t, 2)
+	w.announced <- announced{record: record(active, 3)}
+	await(t, w.serving)
+	w.Learn(record(active, 3))
+	w.expectOpen("after it has read its record", 3)
+}
+
 func TestAwaitReturnsWhenNodeServes(t *testing.T) {
 	w := newFenceWorld(t, 0)
 	canceled, cancel := context.WithCancel(t.Context())
