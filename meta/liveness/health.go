@@ -33,35 +33,6 @@ func (t *Table) Health(now base.Instant) []*metapb.NodeHealth {
 	return out
 }
 
-// Next returns when Step may have something to do without a new heartbeat.
-func (t *Table) Next(now base.Instant) base.Instant {
-	next := base.Never
-	at := func(from base.Instant, d time.Duration) {
-		if from == base.Never {
-			return
-		}
-		if x := from.Add(d); x > now {
-			next = min(next, x)
-		}
-	}
-	for _, n := range t.nodes {
-		if !member(n.record) {
-			continue
-		}
-		at(max(n.heard, n.since), t.cfg.Window)
-		at(n.against, t.cfg.Window)
-		if n.suspected != base.Never {
-			at(n.suspected, t.policy.FailedAfter)
-			at(n.well, t.cfg.Window)
-		}
-		for _, w := range n.slow {
-			at(w.over, slowAfter)
-			at(w.under, slowClear)
-		}
-	}
-	return next
-}
-
 // why explains the node's state.
 func (t *Table) why(now base.Instant, n *node, members, well int) string {
 	switch n.record.State {
