@@ -104,7 +104,7 @@ type Step struct {
 
 // Copy is the state machine of a local copy. The zero value is ready for use. It is not safe for concurrent use.
 type Copy struct {
-	epoch      uint64 // the state below, except for following, belongs to this epoch; 0: the replica does not lead
+	epoch      uint64 // the state below, except for following, member and ended, belongs to this epoch; 0: the replica does not lead
 	held       map[base.ReplicaID]Held
 	acceptLoss bool // as it was for the answers in held
 	ownFailed  bool // the local copy could not answer Fence

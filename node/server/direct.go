@@ -45,7 +45,7 @@ func registerDirect[Req, Resp proto.Message](s *Server, name string, newRequest 
 	s.front.RegisterDirect(name, m.start)
 }
 
-// directCall implements front.Pending. It is also the context of the call, with its pass, until that has a goroutine.
+// directCall implements front.Pending. Until the call gets a goroutine in Wait, it also serves as the call's context, and carries the auth.Pass.
 type directCall struct {
 	context.Context
 	m       *directMethod

@@ -111,7 +111,7 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	}
 	held, err := s.fenceStorage(ctx, c, replica, leadership.Epoch(view.Descriptor, req.Term))
 	switch {
-	case view.Descriptor.Shard.AcceptLoss && (err != nil || !held.Whole):
+	case view.Descriptor.Shard.AcceptLoss && (err != nil || !held.Whole): // the operator accepted its loss: the copy counts as empty
 		return &nodepb.FenceResponse{}, nil
 	case err != nil:
 		return nil, err

@@ -24,7 +24,7 @@ import (
 type supports struct {
 	s           *Store
 	cells       sync.Map     // base.NodeID → *cell
-	disk        atomic.Int64 // commit time of the latest batch that is known to be durable
+	disk        atomic.Int64 // when the latest batch that is known to be durable was written
 	diskStalled atomic.Bool  // the disk is stalled, so no support is requested
 	lenders     lenders
 	wake        chan struct{} // capacity 1; signals that the next pass may be due earlier
@@ -321,7 +321,7 @@ func (p *supports) nodes() []base.NodeID {
 	return nodes
 }
 
-// synced records that a batch committed at began is durable.
+// synced records that a batch written at began is durable.
 func (p *supports) synced(began base.Instant, probe bool) {
 	for {
 		old := p.disk.Load()

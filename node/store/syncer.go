@@ -8,7 +8,7 @@ import (
 )
 
 // syncer waits until batches are durable, in order, and notifies the loop. It runs beside the worker, so that the next pass can be
-// prepared during a sync; everything committed meanwhile shares the next sync.
+// prepared during a sync; everything written meanwhile shares the next sync.
 type syncer struct {
 	s   *Store
 	box *mailbox
@@ -22,7 +22,7 @@ type syncer struct {
 type pendingSync struct {
 	seq       uint64
 	wait      func() error // nil if only the earlier batches need to be durable
-	began     base.Instant // time of the commit
+	began     base.Instant // when the batch was written
 	probe     bool         // only tests the disk before support is requested; not a batch of the loop
 	onDurable func()       // if set, called when the batch is durable; not a batch of the loop
 }

@@ -134,8 +134,8 @@ func (w *worker) carryOut(eff *raftgroup.Effects) error {
 	return nil
 }
 
-// append commits the appends of a pass as one batch; the syncer waits for it. A snapshot is installed between the appends before and
-// after it.
+// append writes the appends of a pass: Raft state to the engine, and entries to the log. The syncer waits until both are durable. A snapshot
+// is installed between the appends before and after it.
 func (w *worker) append(seq uint64, appends []raftgroup.Append) error {
 	from := 0
 	var waits []func() error
