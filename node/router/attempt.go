@@ -23,8 +23,8 @@ type Attempt interface {
 	Wait(ctx context.Context) (proto.Message, error)
 }
 
-// StartWrite is Write without waiting. It returns nil, and has sent nothing, if the way to the leader is not known or not open. Otherwise it calls wake at
-// most once, when the attempt has an outcome. wake must not block or call the store.
+// StartWrite is Write without waiting. It returns nil, and has sent nothing, if the leader is unknown or unreachable, or if the command
+// spans several ranges. Otherwise it calls wake at most once, when the attempt has an outcome. wake must not block or call the store.
 func (r *Router) StartWrite(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, timeout time.Duration, wake func()) Attempt {
 	d := r.routes.find(ks, key)
 	data, err := r.encode(cmd)

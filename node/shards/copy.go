@@ -37,7 +37,7 @@ type localCopy struct {
 	status   shard.Status // latest reading
 	statusAt time.Time    // when it was requested
 	started  bool         // Follow or Lead has succeeded, and the storage has reported no failure since
-	creating bool         // no Follow has succeeded yet, and the storage has run since the first one: a missing copy was never created
+	creating bool         // from the first Follow until one succeeds or the storage restarts; meanwhile a missing copy is new, not lost
 	paused   *bool        // what the storage was told; nil: nothing yet
 	failures failures
 	handOver handOver

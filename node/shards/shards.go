@@ -1,4 +1,4 @@
-// Package shards runs the storage agents of this node: it tells the database which copies to open, follow and drop, and which of them leads.
+// Package shards manages the copies of shards on this node: it tells the database which copies to open, follow and drop, and which of them leads.
 //
 // meta/leadership decides the steps, one copy at a time. A copy without work has no goroutine and no timer, so idle shards cost nothing.
 //

@@ -100,8 +100,8 @@ func (a *appender) prepareTail(b engine.Writer, ap *raftgroup.Append) (mustSync 
 	return true, a.tails.discard(b, ap.Range)
 }
 
-// appendTails appends the entries to the segments, where they are not written before after has returned. It returns the position after them,
-// or 0 if there are none.
+// appendTails appends the entries to the segments, and returns their end position, or 0 if there are none. The log writes them only when the function
+// `after` has returned. It waits for the engine's sync, so that a new term or vote is durable first.
 func (a *appender) appendTails(appends []raftgroup.Append, after func() error) (end segments.Position, err error) {
 	for i := 0; a.segmented && i < len(appends); i++ {
 		id, entries := appends[i].Range, appends[i].Entries

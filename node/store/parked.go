@@ -13,8 +13,8 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 )
 
-// parked holds the proposals and reads that wait until a range has resolved its intent (RFC 18). Then all of them continue, except for transactions that
-// wait for their turn. The first of these follows the others, so no stream of transactions keeps them out.
+// parked holds the proposals and reads that wait until a range has resolved its intent (RFC 18). Then all of them continue, except for transactions over
+// ranges that wait for their turn. Only the oldest of those continues, and it goes last, so a stream of transactions cannot starve other requests.
 //
 // This is an optimization, on which safety does not depend: every attempt is checked against the locks again.
 type parked struct {
