@@ -119,7 +119,8 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	return &nodepb.FenceResponse{Position: positionOf(held.Position).Proto(), Whole: held.Whole, History: held.History, Heard: positionOf(held.Heard).Proto()}, nil
 }
 
-// fenceStorage fences the local copy. c.recordLock is held.
+// fenceStorage fences the local copy. It first claims the shard if the range has no claim yet, and keeps an existing claim.
+// c.recordLock is held.
 func (s *Shards) fenceStorage(ctx context.Context, c *localCopy, replica base.ReplicaID, epoch uint64) (shard.Held, error) {
 	if err := errors.Join(c.backoff(), s.claim(c, c.record.GetReplicaId())); err != nil {
 		return shard.Held{}, err

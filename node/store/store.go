@@ -36,7 +36,8 @@ type Config struct {
 	Logger      *slog.Logger
 	// Clock is the node's monotonic clock, used for deadlines and timers. The default is Now.
 	Clock func() base.Instant
-	// Locked is the time of Clock at which this process had locked the engine, so that no earlier one was left. The default is the time of New.
+	// Locked is a time on Clock at which this process held the engine's lock. Earlier processes had exited, so their loans end within
+	// lending.MaxLoan of it. The default is the time of New.
 	Locked base.Instant
 	// HibernateAfter is the time without activity after which a replica hibernates.
 	HibernateAfter time.Duration
