@@ -13,7 +13,7 @@ import (
 
 // This file is the leader's side of a lease: it requests fortification from followers, publishes the lease to readers,
 // relinquishes it before a leadership transfer, and steps down without it. The follower's side is in fortify.go, the
-// safety argument in doc.go of raftgroup/support.
+// safety argument in doc.go of raftgroup/support. Ticks and changes of support call checkLease from quiesce.go.
 
 // FortifyKind is the type of a FortifyMessage.
 type FortifyKind uint8

@@ -109,7 +109,8 @@ func (l *Loop) onSupportGained(nodes []base.NodeID) {
 	}
 }
 
-// onSupportLost rechecks the leaders with a replica on one of nodes that lost their lease. The others stay quiescent.
+// onSupportLost handles the end of support from nodes. Leaders that lost their lease with it step down (checkLease). The
+// others stay quiescent.
 func (l *Loop) onSupportLost(nodes []base.NodeID) {
 	for _, id := range slices.Sorted(maps.Keys(l.hibernated)) {
 		if r := l.hibernated[id]; r.leading && r.hasReplicaOn(nodes) && !l.hasQuorumSupport(r) {

@@ -57,7 +57,7 @@ type Held struct {
 func (h Held) Check(d *metapb.RangeDescriptor) error {
 	switch last := d.GetShardLeader(); {
 	case last.GetEpoch()>>termBits < d.GetRecovery(): // the recovered replica may have missed epochs
-	case last == nil && h.Position.Epoch == h.History+1: // a primary that ran before its group was created
+	case last == nil && h.Position.Epoch == h.History+1: // a primary that ran before its group was created reports one less than its own number as History
 	case h.Position.Epoch > max(last.GetEpoch(), last.GetHistory()):
 		return fmt.Errorf("the copy reports a record of epoch %d, but the shard's latest epoch is %d", h.Position.Epoch, last.GetEpoch())
 	case last.GetClosed() && h.Position.Compare(PositionOf(last.Position)) > 0:

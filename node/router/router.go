@@ -191,6 +191,7 @@ func (r *Router) write(ctx context.Context, q *request, cmd *kvpb.Command, data 
 	defer span.End(nil)
 	for {
 		to, err := r.next(ctx, q) // finds the range, or waits for a leader after a failure
+		// This precedes the check of err, which may be a range's refusal of a command that needs several ranges.
 		if r.exceeds(cmd, to.desc) || txn.Supports(cmd) && r.needsCoordinator(ctx, q.Keyspace, err) {
 			return coordinate(ctx, r, q.Keyspace, func(x txn.Executor) (proto.Message, error) { return txn.Write(x, cmd) })
 		}

@@ -115,7 +115,7 @@ func (s *Shards) prepareYield(ctx context.Context, c *localCopy, e shard.Epoch, 
 func (s *Shards) acquireSlot(ctx context.Context, c *localCopy) bool {
 	weight := int64(1)
 	if s.store.Rate(c.id) > 0 {
-		weight = idleHandOvers
+		weight = idleHandOvers // a shard in use takes as much room as this many idle ones
 	}
 	c.mu.Lock()
 	ctx, cancel := context.WithDeadline(ctx, c.handOver.until)
