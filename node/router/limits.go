@@ -12,6 +12,8 @@ const (
 	// maxCommandBytes keeps a log entry within a frame, with room for other messages. An entry that the leader cannot send blocks all later writes of its
 	// range. The size of writes is checked earlier, but reads of a sharded keyspace also propose commands with their keys.
 	maxCommandBytes = base.MaxFrameBytes - 1<<20
+	// versionPoll is how often a request checks whether this node has stored the cluster's version, which takes up to a second.
+	versionPoll = 20 * time.Millisecond
 	// subsumedRanges limits the subsumed ranges that a node remembers, to redirect requests for them.
 	subsumedRanges = 10_000
 	// leaderPatience is how long a node may reach no leader of a range before it rejects requests to it: enough to discover that the range, its index

@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/txn"
+	"github.com/cairndb/cairn/node/systable"
 	"github.com/cairndb/cairn/node/tracing"
 )
 
@@ -34,11 +35,29 @@ func (r *Router) exceeds(cmd *kvpb.Command, first *metapb.RangeDescriptor) bool 
 
 // needsCoordinator reports whether a transaction that one range has refused must run as a transaction over several.
 func (r *Router) needsCoordinator(ctx context.Context, ks base.KeyspaceID, refusal error) bool {
-	if refusal == nil || ks < base.KeyspaceDefault || !r.AllowsTxns() {
+	if refusal == nil || ks < base.KeyspaceDefault {
 		return false
 	}
-	_, several := errors.AsType[*base.SeveralRanges](refusal)
-	return several || r.mayBeBehind(ctx, ks, refusal)
+	if _, several := errors.AsType[*base.SeveralRanges](refusal); several {
+		return r.awaitTxns(ctx)
+	}
+	return r.AllowsTxns() && r.mayBeBehind(ctx, ks, refusal)
+}
+
+// awaitTxns is like AllowsTxns, but waits if only this node lacks the version. It learns that from its next heartbeat, after it has joined or the upgrade
+// was finalized.
+func (r *Router) awaitTxns(ctx context.Context) bool {
+	if !r.AllowsTxns() && systable.RequireVersion(ctx, r, base.VersionTransactions) != nil {
+		return false
+	}
+	for !r.AllowsTxns() {
+		select {
+		case <-time.After(versionPoll):
+		case <-ctx.Done():
+			return false
+		}
+	}
+	return true
 }
 
 // coordinate runs a transaction on a goroutine that outlives ctx, so that a client that goes away leaves no locks behind.
