@@ -118,22 +118,26 @@ func TestOnlySmallShareAndAmountOfDiskWarn(t *testing.T) {
 	}
 }
 
+// countProcesses runs a script in a new mount namespace, with dir as $1. The script then becomes a process named postgres, and s counts its processes.
+func countProcesses(t *testing.T, s server, script, dir string) int {
+	script = "cp /bin/sh $0; " + script + `exec $0 -c 'echo ready; read line'`
+	cmd := exec.Command("unshare", "--mount", "sh", "-ec", script, filepath.Join(t.TempDir(), "postgres"), dir)
+	stdin, _ := cmd.StdinPipe()
+	stdout, _ := cmd.StdoutPipe()
+	if err := cmd.Start(); err != nil {
+		t.Skip("needs unshare:", err)
+	}
+	defer func() { _, _ = stdin.Close(), cmd.Wait() }()
+	if _, err := fmt.Fscanln(stdout, new(string)); err != nil {
+		t.Skip("needs the right to mount")
+	}
+	return len(s.processes())
+}
+
 func TestServerInContainerWithSamePathIsNotOwned(t *testing.T) {
 	s := server{data: t.TempDir()}
-	program := filepath.Join(t.TempDir(), "postgres")
 	for mount, want := range map[string]int{"true": 1, "mount -t tmpfs tmpfs $1": 0} {
-		cmd := exec.Command("unshare", "--mount", "sh", "-ec", mount+`; cp /bin/sh $0; cd $1; exec $0 -c 'echo ready; read line'`, program, s.data)
-		stdin, _ := cmd.StdinPipe()
-		stdout, _ := cmd.StdoutPipe()
-		if err := cmd.Start(); err != nil {
-			t.Skip(err)
-		}
-		_, err := fmt.Fscanln(stdout, new(string))
-		got := len(s.processes())
-		_, _ = stdin.Close(), cmd.Wait()
-		if err != nil {
-			t.Skip("needs the right to mount")
-		} else if got != want {
+		if got := countProcesses(t, s, mount+"; cd $1; ", s.data); got != want {
 			t.Errorf("after %q: the server has %d processes, want %d", mount, got, want)
 		}
 	}
@@ -158,19 +162,7 @@ func TestServerWithoutDataDirectoryOwnsOnlyItsOwnProcesses(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		script := c.before + "cp /bin/sh $0; mkdir $1/data; cd $1/data; " + c.after + `exec $0 -c 'echo ready; read line'`
-		cmd := exec.Command("unshare", "--mount", "sh", "-ec", script, filepath.Join(t.TempDir(), "postgres"), parent)
-		stdin, _ := cmd.StdinPipe()
-		stdout, _ := cmd.StdoutPipe()
-		if err := cmd.Start(); err != nil {
-			t.Skip(err)
-		}
-		_, err := fmt.Fscanln(stdout, new(string))
-		got := len(s.processes())
-		_, _ = stdin.Close(), cmd.Wait()
-		if err != nil {
-			t.Skip("needs the right to mount")
-		} else if got != c.want {
+		if got := countProcesses(t, s, c.before+"mkdir $1/data; cd $1/data; "+c.after, parent); got != c.want {
 			t.Errorf("%+v: the server has %d processes", c, got)
 		}
 	}
