@@ -46,7 +46,7 @@ func startDatabase(t *testing.T, groups ...string) *cluster {
 	return c
 }
 
-// startAgents starts the nodes db1, db2, … from a binary, each with the sample database in a process of its own, as the agent of the group orders.
+// startAgents starts the nodes db1, db2, … from a binary, each with the sample database in a separate process, as the agent of the group orders.
 func startAgents(t *testing.T, n int, exe string) *cluster {
 	t.Helper()
 	if out, err := buildShardKV(); err != nil {
