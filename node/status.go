@@ -178,7 +178,7 @@ func (n *Node) reading() *server.Reading {
 		Syncs: m.store.Syncs().Totals(), Puts: m.store.Writes().Totals(), Commits: m.store.Commits().Totals(), Quota: n.cfg.QuotaBytes,
 	}
 	_, out.LiveBytes = m.store.DiskUsage()
-	out.VersionCacheBytes = m.store.VersionCacheBytes()
+	out.VersionCacheBytes, out.EntryCacheBytes = m.store.CacheBytes()
 	proposals := m.store.Proposals()
 	out.Committed, out.Applied, out.Failed, out.Pending = proposals.Committed, proposals.Applied, proposals.Failed, proposals.Pending
 	leases := m.leases.Counts()

@@ -263,7 +263,7 @@ func (p *Pebble) Metrics() Metrics {
 		BytesWritten:    p.segmentBytes.Load() + m.WAL.BytesWritten + total.TableBytesFlushed + total.TableBytesCompacted + total.TableBytesIngested,
 		DiskBytes:       disk,
 		LiveBytes:       disk - min(disk, garbage),
-		MemtableBytes:   m.MemTable.Size,
+		MemtableBytes:   m.MemTable.Size + m.MemTable.ZombieSize, // a flushed one is kept for reuse
 		BlockCacheBytes: uint64(m.BlockCache.Size),
 		Compactions:     uint64(m.Compact.Count),
 	}

@@ -25,7 +25,7 @@ type gauges struct {
 	resident, heap, goroutines, descriptors, series  growth.Quantity
 	tables, wal, segments, recorder, events, files   growth.Quantity
 	ranges, harness, median, tail, rate, machineLoad growth.Quantity
-	cpu, versions                                    growth.Quantity
+	cpu, versions, entries                           growth.Quantity
 
 	cpuSeconds [survivors]float64 // at the previous measurement
 }
@@ -35,6 +35,7 @@ func newGauges() *gauges {
 		resident:    growth.Quantity{Name: "resident memory, MiB", Noise: 8},
 		heap:        growth.Quantity{Name: "live heap without caches, MiB", Noise: 1},
 		versions:    growth.Quantity{Name: "version cache, MiB", Limit: 32},
+		entries:     growth.Quantity{Name: "entry cache, MiB", Limit: 8},
 		goroutines:  growth.Quantity{Name: "goroutines", Noise: 3},
 		descriptors: growth.Quantity{Name: "open files and sockets", Noise: 3},
 		series:      growth.Quantity{Name: "metric series", Noise: 3},
@@ -56,8 +57,8 @@ func newGauges() *gauges {
 
 func (g *gauges) all() []*growth.Quantity {
 	return []*growth.Quantity{
-		&g.resident, &g.heap, &g.versions, &g.goroutines, &g.descriptors, &g.series, &g.files, &g.tables, &g.wal, &g.segments,
-		&g.recorder, &g.events, &g.ranges, &g.median, &g.tail, &g.machineLoad, &g.cpu, &g.rate, &g.harness,
+		&g.resident, &g.heap, &g.versions, &g.entries, &g.goroutines, &g.descriptors, &g.series, &g.files, &g.tables, &g.wal,
+		&g.segments, &g.recorder, &g.events, &g.ranges, &g.median, &g.tail, &g.machineLoad, &g.cpu, &g.rate, &g.harness,
 	}
 }
 
@@ -96,8 +97,8 @@ func (r *run) measure(ctx context.Context) error {
 
 // measureNode adds a point to each curve of a node, or to none. It keeps the latest profiles of a survivor, which show what has leaked.
 func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
-	for _, profile := range []string{"goroutine", "heap"} {
-		raw, err := get(ctx, n.pprof+"/debug/pprof/"+profile+"?gc=1") // after the collection, the heap has only live objects
+	for _, profile := range []string{"goroutine", "heap", "heap"} { // each heap profile collects garbage, and a sync.Pool takes two collections to empty
+		raw, err := get(ctx, n.pprof+"/debug/pprof/"+profile+"?gc=1")
 		if err == nil && n.Index < survivors {
 			err = os.WriteFile(filepath.Join(r.Dir, n.Name+"-"+profile+".pprof"), raw, 0o644)
 		}
@@ -117,10 +118,14 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 	if err != nil {
 		return err
 	}
-	versions := metrics["cairn_store_version_cache_bytes"]
-	caches := versions + metrics["cairn_store_memtable_bytes"] + metrics["cairn_store_block_cache_bytes"] // they have limits, but may take hours to fill
-	values[&g.versions] = versions / mib
-	values[&g.resident], values[&g.heap] = metrics["process_resident_memory_bytes"]/mib, (metrics["go_memstats_heap_alloc_bytes"]-caches)/mib
+	// The caches have limits, but may take hours to fill.
+	versions, entries := metrics["cairn_store_version_cache_bytes"], metrics["cairn_store_entry_cache_bytes"]
+	caches := versions + entries + metrics["cairn_store_memtable_bytes"] + metrics["cairn_store_block_cache_bytes"]
+	values[&g.versions], values[&g.entries] = versions/mib, entries/mib
+	values[&g.resident], values[&g.heap] = metrics["process_resident_memory_bytes"]/mib, (metrics["go_gc_heap_live_bytes"]-caches)/mib
+	if metrics["go_gc_heap_live_bytes"] == 0 {
+		return errors.New("the metric go_gc_heap_live_bytes is missing")
+	}
 	values[&g.goroutines], values[&g.descriptors], values[&g.series] = metrics["go_goroutines"], metrics["process_open_fds"], float64(len(metrics))
 	if used := metrics["process_cpu_seconds_total"]; n.Index < survivors { // unlike latency, it hardly depends on other programs
 		values[&g.cpu] = 1000 * (used - g.cpuSeconds[n.Index]) / float64(max(1, r.report.Stages[len(r.report.Stages)-1].Checked))

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net/http"
+	"regexp"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -46,6 +47,7 @@ type Member struct {
 	Quota                      int64  // of the store; 0: none
 	LiveBytes                  int64  // size of the store without deleted and overwritten data
 	VersionCacheBytes          int64
+	EntryCacheBytes            int64
 
 	ClientLeases              int    // client leases that are anchored in ranges led here
 	LeasesExpired, LeasesKept uint64 // here, since the start
@@ -93,7 +95,9 @@ type Group struct {
 // MetricsHandler serves scrapes. It calls read for each, from any goroutine.
 func MetricsHandler(read func() *Reading, log *slog.Logger) http.Handler {
 	reg := prometheus.NewRegistry()
-	reg.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), &collector{read})
+	// Unlike the default series of the heap, go_gc_heap_live_bytes does not include garbage.
+	liveHeap := collectors.WithGoCollectorRuntimeMetrics(collectors.GoRuntimeMetricsRule{Matcher: regexp.MustCompile(`^/gc/heap/live:bytes$`)})
+	reg.MustRegister(collectors.NewGoCollector(liveHeap), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}), &collector{read})
 	return promhttp.HandlerFor(reg, promhttp.HandlerOpts{
 		EnableOpenMetrics:   true, // the text format that has exemplars
 		ErrorLog:            errorLog{log},

@@ -306,4 +306,6 @@ func (c *entryCache) get(id base.RangeID, index, term uint64) *raftpb.Entry {
 	return x.entry
 }
 
+func (c *entryCache) bytes() int64 { return c.c.MaxCost() - c.c.RemainingCost() }
+
 func (c *entryCache) close() { c.c.Close() }

@@ -70,5 +70,5 @@ func (s *Store) DiskUsage() (total, live int64) {
 	return int64(m.DiskBytes), int64(m.LiveBytes)
 }
 
-// VersionCacheBytes returns the memory of the cache of latest versions.
-func (s *Store) VersionCacheBytes() int64 { return s.versions.Bytes() }
+// CacheBytes returns the memory of the cache of latest versions, and an estimate for the cache of Raft entries.
+func (s *Store) CacheBytes() (versions, entries int64) { return s.versions.Bytes(), s.cache.bytes() }
