@@ -37,11 +37,12 @@ type Node struct {
 	Draining   bool // leads nothing
 	// Suspected is how long the node has been suspect. 0 if it is not.
 	Suspected time.Duration
-	// Slow is the reason why the node counts as slow. Empty if it does not.
+	// Slow is the reason why the node is far slower than the other nodes (meta/liveness), or empty. Its leaders move away, and later its replicas.
 	Slow string
 	// SlowFor is how long it has been slow.
 	SlowFor time.Duration
-	// Overloaded is the reason why moves avoid the node now, such as high write latency, or empty. Urgent repairs use it if they find no other.
+	// Overloaded is the reason why moves avoid the node now, such as writes that take longer than usual, or empty. Nothing moves away
+	// because of it. Urgent repairs (isUrgent) use the node if they find no other.
 	Overloaded string
 	// OverloadLasts reports that waiting has not helped. The node then takes the replicas of a leaving node that no other can take, one at a time.
 	OverloadLasts bool
@@ -149,7 +150,7 @@ type Goal uint8
 const (
 	GoalNone       Goal = iota
 	GoalJoint           // leave a joint configuration, promote or remove a leftover learner
-	GoalQuorum          // protect ranges that one more failure would stop
+	GoalQuorum          // repair ranges with two or more voters down and no margin left
 	GoalRequested       // do what an operation requested
 	GoalReplace         // replace replicas on nodes that failed or left
 	GoalDrain           // empty leaving nodes, move leaders off draining ones

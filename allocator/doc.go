@@ -14,7 +14,8 @@ package allocator
 //	allocator.go           types
 //	policy.go              defaults and validation
 //	snapshot.go ranges.go  nodes and ranges, dense and incremental
-//	inflight.go            decisions in flight
+//	inflight.go            decisions in flight; the buckets
+//	reason.go              why a goal is not served, or a node is not eligible
 //	topology.go            classes of nodes; constraints and diversity as one cost
 //	dirty.go               what changed since the last pass
 //	pass.go                one call of Decide; whether a change keeps a quorum at every step
@@ -22,6 +23,7 @@ package allocator
 //	guard.go               limits when many nodes fail together
 //	goal_*.go              the goals; goalsByPriority in pass.go has their order
 //	target_load.go         each node's fair share, and the imbalance
+//	imbalance.go           when balancing starts and stops
 //	explain.go sieve.go    why a range is where it is
 //	impact.go forecast.go  what would happen if nodes stopped, or the policy changed
 //	state.go               a copy of a snapshot, to replay a pass

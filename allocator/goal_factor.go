@@ -2,8 +2,8 @@ package allocator
 
 import "fmt"
 
-// Replication factor. If there are too few nodes for the wanted number of voters, the planner does not add an even one: it would tolerate no further
-// failure and slow down writes. It does not remove one either.
+// Replication factor. If there are too few nodes for the wanted number of voters, the planner stops at an odd number: a fourth voter would tolerate no
+// further failure and slow down writes. It does not remove a voter to reach an odd number.
 
 // targetVoters returns how many voters the range should have, given the available nodes.
 func (s *Snapshot) targetVoters(v *view) int {

@@ -3,7 +3,9 @@ package allocator
 import "fmt"
 
 // Ranges that the next failure would stop: at least two voters are down or behind, and the others are just a quorum. Lost voters are replaced before those
-// of any other range, and the guards do not slow this. A healthy voter is never removed. Without a quorum, nothing can be changed.
+// of any other range, and the guards (guard.go) may stop this but do not slow it. A healthy voter is never removed. Without a quorum, nothing can be changed.
+//
+// Three voters with one down are the ordinary case. GoalReplace serves them, from its urgent bucket, and the guards may slow that.
 
 func wantsQuorum(_ *Snapshot, v *view) bool {
 	q := quorum(v.voters.n)

@@ -101,6 +101,7 @@ func (s *Snapshot) countMoves(u *inFlight, sign int) {
 }
 
 // bucketOf returns the goal's bucket. Each goal has one for urgent ranges: those at risk, and Cairn's own, which everything depends on.
+// This only orders the ranges within a goal, and is unrelated to isUrgent.
 func bucketOf(g Goal, urgent bool) uint8 {
 	if urgent {
 		return uint8(2 * g)

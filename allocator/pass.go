@@ -272,9 +272,9 @@ func (v *view) holders() (r set) {
 
 func quorum(n int) int { return n/2 + 1 }
 
-// safe reports whether a majority of the voters is alive and up to date at every step of the change, in any order. Replicas are swapped one at
-// a time through a joint configuration, so the numbers of adds and removes differ by no more than at the end. A new replica is up to date
-// before it votes.
+// safe reports whether a majority of the voters is alive and up to date at every step of the change, in any order. It tries each intermediate
+// state: a voters were added, w up-to-date voters were removed, and b that are down or behind. Replicas are swapped one at a time through a
+// joint configuration, so the number of voters stays between the first and the last. A new replica is up to date before it votes.
 func (v *view) safe(adds, removes set) bool {
 	removed := 0
 	for _, n := range removes.slice() {

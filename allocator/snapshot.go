@@ -33,7 +33,7 @@ type Snapshot struct {
 	resumeAt         [buckets]int                  // where the next pass resumes in each bucket
 	pending          [buckets][]row                // ranges that need something, by the first goal that does
 	blocked          [goals][reasons]blockedRanges // how many of them are blocked, by goal and reason
-	topoKey          []int32                       // eligible nodes per class, as of the last pass
+	topoKey          []int32                       // per class, as of the last pass: 2 * eligible nodes, + 1 if it has any node
 	leastProximities [base.MaxReplicas + 1]int64
 	spread           map[spreadKey]bool // whether voters on these classes could be placed better
 	ableNodes        int                // nodes that could take a replica, ignoring short-lived limits
@@ -392,7 +392,8 @@ func (s *Snapshot) refresh(at slot) bool {
 	return changed
 }
 
-// diskFull is the share of a disk above which its node receives no replica. Compactions and snapshots need the rest.
+// diskFull is the share of a disk above which the planner gives its node no replica. Compactions and snapshots need the rest. The node
+// applies a separate limit to reservations, reserveDiskPermille in meta/scheduler.
 const diskFull = 0.95
 
 // full reports whether the disk would be full after receiving more bytes.

@@ -126,7 +126,7 @@ func (a *Assignment) Response(m *rangepb.Assignment, d *metapb.RangeDescriptor, 
 	case refused != "":
 	case !m.Withdraw:
 		resp.Done, resp.Doing, resp.Waiting = a.done, a.doing, a.waiting
-	case a.active || a.isStable(d, now):
+	case a.active || a.isStable(d, now): // if one is active after a withdrawal, it is a newer one or another scheduler's
 		resp.Withdrawn = true
 	default:
 		resp.Waiting = "a step is in flight"

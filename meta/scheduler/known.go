@@ -205,7 +205,8 @@ func (s *Scheduler) SetNodes(records []*metapb.NodeRecord, health []*metapb.Node
 	}
 }
 
-// updateNode passes a node to the planner, if it changed.
+// updateNode passes a node to the planner, if it changed. A node that an operation may stop counts as overloaded, and also as cordoned, because
+// urgent repairs would otherwise still choose it.
 func (s *Scheduler) updateNode(id base.NodeID) {
 	n := s.nodes[id]
 	load := n.health.GetLoad()

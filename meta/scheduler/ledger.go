@@ -295,7 +295,8 @@ func (s *Scheduler) reserve(e *entry, r *rangeInfo) {
 	}
 }
 
-// urgent reports whether the goal takes precedence over better placement.
+// urgent reports whether the goal's reservations take precedence over those for better placement. Unlike isUrgent in allocator, it includes
+// relocations and drains.
 func urgent(g allocator.Goal) bool { return g >= allocator.GoalJoint && g <= allocator.GoalFactor }
 
 // isVoter reports whether the replica on n votes, and is not being removed.

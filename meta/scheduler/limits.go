@@ -36,7 +36,8 @@ const (
 	reserveRenew   = 3 * time.Second
 	// DecideRetry is the pause before the scheduler repeats a request after a rejected reservation, or after no response from a range's leader.
 	DecideRetry = time.Second
-	// reservePatience is how long a decision waits for its reservations before the scheduler chooses another node.
+	// reservePatience is how long a decision waits for its reservations before it is abandoned. The planner is not told which node refused,
+	// and may choose it again.
 	reservePatience = 15 * time.Second
 	// DecidePatience is how long a decision may continue without progress. A snapshot of SplitBytes takes a second at SnapshotBytesPerSecond, and may
 	// wait for its turn for about this long.
@@ -65,8 +66,9 @@ const (
 	ReserveSmallShare = 4
 	// heldAfter is how long a necessary change may be delayed before the scheduler logs the reason: longer than most wait for their turn.
 	heldAfter = 30 * time.Second
-	// reserveDiskPermille is the maximum disk usage of a node, including arriving replicas.
+	// reserveDiskPermille is the maximum disk usage of a node that grants a reservation, including arriving replicas. The planner has a separate
+	// limit, diskFull in allocator.
 	reserveDiskPermille = 900
-	// reservationsPerNode limits the reservations that a node stores: many times the number that it grants.
+	// reservationsPerNode limits the refused urgent requests that a node remembers: many times the number of reservations that it grants.
 	reservationsPerNode = 1024
 )

@@ -25,7 +25,8 @@ type Capacity struct {
 // Reservations are the replicas that a node has promised to take. They keep several schedulers, which do not know of each other, from overloading it. A
 // promise expires unless it is renewed. Nothing is stored: a restarted node has promised nothing.
 //
-// Urgent replicas, which a range lacks, take precedence over balance. While an urgent one was refused and is still requested, no other is granted.
+// Urgent replicas (repairs, relocations and drains) take precedence over better placement. While an urgent one was refused and is still requested, only
+// urgent ones are newly granted.
 type Reservations struct {
 	promises      map[reservation]promise
 	refusedUrgent map[reservation]base.Instant // refused urgent requests, and until when they take precedence

@@ -47,7 +47,7 @@ type Config struct {
 
 // Action is a message to send. Exactly one of Reserve, Assign and Report is set.
 type Action struct {
-	// Node is the receiver. For Assign it is the presumed leader. 0 means unknown: ask the node of any replica.
+	// Node is the receiver. For Assign it is only a hint: the presumed leader, or 0. node/placement finds the leader through the router instead.
 	Node  base.NodeID
 	Range base.RangeID // for Reserve and Assign
 	Seq   uint64       // identifies the decision

@@ -139,7 +139,7 @@ func (p *Placement) OnApplied(a store.Applied) {
 	}
 }
 
-// OnNodesChanged is called when node records or the health of nodes may have changed. It does not block.
+// OnNodesChanged is called when node records have changed. It does not block. The runners poll the health of nodes.
 func (p *Placement) OnNodesChanged() {
 	for _, r := range p.allRunners() {
 		r.update(func(r *runner) { r.nodesChanged = true })

@@ -34,7 +34,7 @@ type runner struct {
 
 	mu            sync.Mutex
 	own           *metapb.RangeDescriptor // of the index range
-	nodesChanged  bool                    // node records or health
+	nodesChanged  bool                    // node records
 	storedChanged bool                    // policies or operations
 	calls         []func(*scheduler.Scheduler)
 
