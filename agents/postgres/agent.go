@@ -1,7 +1,7 @@
 // Package postgres lets Cairn manage PostgreSQL 15 and later. Each shard is one PostgreSQL cluster, and each of its copies is a server on another node.
 //
 // Agent implements shard.Storage with PostgreSQL's own means: streaming replication with a quorum of synchronous standbys, promotion, pg_rewind and
-// pg_basebackup. docs/postgres.md is the tutorial, and docs/rfc/0011-postgres.md has the argument for its safety.
+// pg_basebackup. docs/postgres.md is the tutorial, and docs/rfc/0011-postgres.md has the argument for its safety. The binary is cmd/cairn-postgres.
 //
 // In this package, the Epoch of a shard.Position is a PostgreSQL timeline (shard.Copy.History), and its Offset is an LSN. Do not compare it with
 // shard.Copy.Epoch, which is Cairn's epoch.
@@ -9,6 +9,8 @@
 //	agent.go      the calls of Cairn; start here
 //	instance.go   one copy, and its background task
 //	state.go      the phases of a copy, and its durable state
+//	server.go     PostgreSQL's processes and programs
+//	connect.go    sessions, and the password files
 //	fence.go      stop replication, and find the position
 //	lead.go       promote, and change the members
 //	timeline.go   give each leader a unique timeline
@@ -68,7 +70,7 @@ type Agent struct {
 var oldestMinor = map[int]int{15: 13, 16: 9, 17: 5}
 
 // Open returns the agent for cfg.Directory, which must exist. No other agent may use it, and the environment must not have libpq's variables. Open kills the
-// primaries of a previous agent, because their epochs have ended. Its standbys continue.
+// primaries of a previous agent, because their epochs have ended. Its standbys have not restarted, so they stream until a later epoch fences them.
 func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 	a := &Agent{cfg: cfg, log: log, local: cfg.Settings, instances: map[shard.ID]*instance{}}
 	a.copyRate.Store(1 << 30)
@@ -145,7 +147,8 @@ func (a *Agent) Close(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// Fence implements shard.Storage.
+// Fence implements shard.Storage. To find its position, a copy may have to start its server and replay WAL. If the call times out, the server continues, and a
+// later call gets the answer.
 func (a *Agent) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (held shard.Held, err error) {
 	err = a.call(ctx, id, e, func(in *instance) error {
 		held, err = in.fence(ctx, e)
@@ -204,7 +207,7 @@ func (a *Agent) Drop(ctx context.Context, id shard.ID) error {
 	return in.do(ctx, func() error { return in.drop(ctx) })
 }
 
-// Status implements shard.Storage.
+// Status implements shard.Storage. It includes a missing copy that has something to report: warnings, or the followers of a primary that is being adopted.
 func (a *Agent) Status(_ context.Context, ids ...shard.ID) (all []shard.Status, _ error) {
 	for _, in := range a.all() {
 		if st := in.status(); (len(ids) == 0 || slices.Contains(ids, in.id)) && (!st.Held.Missing || len(st.Warnings)+len(st.Followers) > 0) {

@@ -81,7 +81,8 @@ func (in *instance) killPrimary(ctx context.Context) error {
 	return in.update(func(s *state) { s.Primary = false })
 }
 
-// markStandby makes the next start of the server that of a standby. PostgreSQL reads the file only then, so a primary has it too.
+// markStandby makes the next start of the server that of a standby. PostgreSQL reads the file only at a start, so lead also marks a running primary:
+// after a crash or a restart by hand, that server does not accept writes.
 func (s server) markStandby() error {
 	_, err := writeFile(s.path("standby.signal"), "")
 	return err

@@ -383,7 +383,7 @@ func (in *instance) drop(ctx context.Context) error {
 	return nil
 }
 
-// deleteData only renames a directory that may have commits which no other copy has.
+// deleteData stops the server, and deletes its directory. If that may have commits which no other copy has, it is renamed instead.
 func (in *instance) deleteData(ctx context.Context, st *state) error {
 	if err := in.server.stop(ctx); err != nil {
 		return err

@@ -72,7 +72,7 @@ func (in *instance) becomePrimary(ctx context.Context, c shard.Copy) (*pgx.Conn,
 	if err := in.initdb(ctx); err != nil {
 		return nil, err
 	}
-	if c.History > 1 {
+	if c.History > 1 { // initdb creates timeline 1, and only a promotion reaches a later one
 		return in.promote(ctx, c)
 	}
 	if err := in.markPrimary(c); err != nil {

@@ -101,7 +101,7 @@ func (s server) signal(sig syscall.Signal) {
 	}
 }
 
-// signalAll signals the processes whose title contains a word, and returns their number.
+// signalAll signals the processes whose title contains a word, except the given ones, and returns their number.
 func (s server) signalAll(word string, sig syscall.Signal, except ...int) (n int) {
 	for _, pid := range slices.DeleteFunc(s.processes(), func(pid int) bool { return slices.Contains(except, pid) }) {
 		if title, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid)); bytes.Contains(title, []byte(word)) && syscall.Kill(pid, sig) == nil {

@@ -162,7 +162,7 @@ func (s *standby) advanceSlot(ctx context.Context, slot logicalSlot, to uint64) 
 	return err
 }
 
-// installSlots writes slots into a stopped server. It deletes a directory with the suffix .tmp when it starts.
+// installSlots writes slots into a stopped server. A crash leaves at most a directory with the suffix .tmp, which the server deletes when it starts.
 func (s *standby) installSlots(files map[string][]byte) error {
 	for name, content := range files {
 		dir := s.server.path("pg_replslot", name)

@@ -212,6 +212,7 @@ func (s *standby) create(ctx context.Context) error {
 }
 
 // attach lets a fenced standby stream, unless it has WAL that the leader lacks. Such a standby must not even connect: it would report its own LSNs as flushed.
+// A recovering copy is not checked: it may need the stream before it accepts sessions, and no rule counts its copyName. diagnose finds out if it has diverged.
 func (s *standby) attach(ctx context.Context) error {
 	if s.state.Load().Phase == whole {
 		at, err := s.localPosition(ctx)
@@ -298,6 +299,7 @@ func (s *standby) onStreaming(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		// The offset of a Floor on an earlier timeline does not matter: a copy on the leader's timeline has all of the leader's earlier WAL.
 		if !s.source.Managed || at.Epoch != s.source.Timeline || at.Epoch == st.Floor.Epoch && at.Offset < st.Floor.Offset {
 			return progress("catching up")
 		}

@@ -26,19 +26,19 @@ const (
 	empty      phase = "empty"      // a new copy, which has acknowledged nothing
 	lost       phase = "lost"       // its data has disappeared, and it does not know what it acknowledged
 	partial    phase = "partial"    // its files are unusable; it acknowledged nothing beyond state.Floor
-	recovering phase = "recovering" // its server needs the primary's WAL up to state.Floor
+	recovering phase = "recovering" // its server runs, but may still lack commits that the copy has acknowledged
 	whole      phase = "whole"
 )
 
 // state is what the agent remembers about a copy across restarts. It is stored outside the data directory, which clones and rewinds overwrite.
 type state struct {
 	Phase    phase
-	Epoch    shard.Epoch // lower epochs are refused
-	Attached shard.Epoch // at this epoch, the copy became the primary, or its WAL was found to be a prefix of the primary's
-	Floor    shard.Position
-	SystemID uint64 // of the data directory
-	WasWhole bool   // a lost copy is whole again if its directory returns, for example with a volume that is mounted late
-	Rewinds  int    // since the copy was cloned or whole
+	Epoch    shard.Epoch    // lower epochs are refused
+	Attached shard.Epoch    // at this epoch, the copy became the primary, or was allowed to stream from it (see standby.attach)
+	Floor    shard.Position // what Fence reports while the copy is partial or recovering; after a rewind, it may be on the discarded branch
+	SystemID uint64         // of the data directory
+	WasWhole bool           // a lost copy is whole again if its directory returns, for example with a volume that is mounted late
+	Rewinds  int            // since the copy was cloned or whole
 
 	Primary    bool // the server may be running as a primary
 	Unverified bool // it was a primary, and may have commits that no other copy has

@@ -49,7 +49,8 @@ func (p *primary) yield(ctx context.Context, to shard.Member) (shard.Position, e
 	in.stopTask()
 	in.log.Info("handing over", "to", to.Endpoint)
 	at, err := p.shutDown(ctx, to)
-	if err == nil && in.server.running() && in.server.archiving() { // it writes nothing any more, and no other server would archive these segments
+	if err == nil && in.server.running() && in.server.archiving() {
+		// Let the archiver finish, for at most stopTimeout: no other server would archive these segments. The server writes no WAL any more.
 		pid := in.server.readPIDFile().pid
 		time.AfterFunc(stopTimeout, func() {
 			if in.server.readPIDFile().pid == pid {
@@ -86,7 +87,7 @@ func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Posit
 		if done = control["Database cluster state"] == "shut down"; exited && !done {
 			return at, server.exitError(crash)
 		}
-		server.signalAll("walsender", syscall.SIGTERM, p.successor) // a standby or logical consumer that does not read holds up the shutdown
+		server.signalAll("walsender", syscall.SIGTERM, p.successor) // all but the successor's: a receiver that does not read holds up the shutdown
 	}
 	at.Epoch = p.in.status().Held.Position.Epoch
 	err = poll(ctx, func() (bool, error) {

@@ -50,6 +50,7 @@ static ClientAuthentication_hook_type next_login;
 static ExecutorRun_hook_type next_run;
 static ProcessUtility_hook_type next_utility;
 
+/* fenced reports whether this session is subject to the checks, not whether they fail. */
 static bool
 fenced(void)
 {
