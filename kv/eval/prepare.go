@@ -19,6 +19,9 @@ import (
 // operations to execute by their positions.
 
 // Prepare sets env.Intent, and raises the range's revision to the present. The response is nil if env does not want one.
+//
+// It also raises it to the revision of each read in the part, unless that is more than RevisionLead ahead of the clock. The client may have got that revision
+// from another range, so this one must not refuse it as a future revision.
 func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareResponse, error) {
 	part := &pb.TxnRequest{}
 	if err := decode(c.Part, part); err != nil {
@@ -27,7 +30,7 @@ func (p *Applier) Prepare(env *Env, c *kvpb.TxnPrepare) (*kvpb.TxnPrepareRespons
 	revision := max(int64(env.Counters.Revision), env.NowMicros)
 	for _, op := range part.Success {
 		if at := op.GetRequestRange().GetRevision(); at <= env.NowMicros+RevisionLead {
-			revision = max(revision, at) // another range may have reached it
+			revision = max(revision, at)
 		}
 	}
 	env.Counters.Revision = base.Revision(revision)

@@ -21,7 +21,7 @@ import (
 type Locked struct {
 	Range  base.RangeID
 	By     *kvpb.TxnID
-	Queued *kvpb.TxnID // set if the command is a TxnPrepare that waits for its turn: only one of these can succeed the intent
+	Queued *kvpb.TxnID // set if the command is a TxnPrepare that waits for its turn: only one of these can store the next intent
 }
 
 func (e *Locked) Error() string { return e.Unwrap().Error() }

@@ -64,7 +64,7 @@ type lease struct {
 	ending           bool // a revoke has started
 }
 
-// Revoke identifies a lease to revoke, by its ID and the revision of its grant.
+// Revoke identifies a lease to revoke, by its ID and its grant number (kvpb.LeaseRecord.GrantedRevision, which is a counter, not a revision).
 type Revoke struct{ ID, Granted int64 }
 
 // New returns the lessor for a new leadership, after the leader has applied an entry of its own term. Load must follow.

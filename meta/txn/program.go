@@ -68,6 +68,7 @@ func (p *program) spans() (spans []span) {
 	return spans
 }
 
+// fill cuts all comparisons and operations to the range of c. Those outside of it become empty placeholders, so that positions are the same in all parts.
 func (p *program) fill(c *kvpb.TxnPrepare) (err error) {
 	part := &pb.TxnRequest{}
 	for _, whole := range p.compares {
@@ -96,7 +97,7 @@ func clip(c *kvpb.TxnPrepare, key, rangeEnd []byte) (_, _ []byte) {
 	return later(key, c.Start), rangeEnd
 }
 
-// clipOp returns an operation for those of its keys that belong to a part.
+// clipOp returns an operation for those of its keys that belong to a part, or an empty one if none does.
 func clipOp(c *kvpb.TxnPrepare, op *pb.RequestOp) *pb.RequestOp {
 	key, end := keysOf(op)
 	if key, end = clip(c, key, end); key == nil {

@@ -9,6 +9,9 @@
 // revision. An attached part gets the events of its source through the source's index. A detached part pulls, or looks for its range. A
 // stream with a slow reader parks its watches: the hub keeps only their spans and next revisions.
 //
+// A source keeps its recent events in memory, in its tail. The live cursor of a span has the watches that are up to date; other cursors
+// join it when they have caught up.
+//
 // # Why no event is lost or duplicated
 //
 // Invariants: a source is complete below its next revision, for its span; a part has everything below its next, delivered or held; a

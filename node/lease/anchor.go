@@ -116,7 +116,7 @@ func (h *leadership) finish() (was int32) {
 	return was
 }
 
-// stepLeadership steps a leadership. It returns when to step it again if no change is reported before.
+// stepLeadership steps a leadership. It returns the time of the next step, if no change is reported before.
 func (l *Lessor) stepLeadership(h *leadership) base.Instant {
 	if h.state.Load() == elected {
 		view := l.cfg.Store.View(h.id)
@@ -178,7 +178,7 @@ func (l *Lessor) read(h *leadership) error {
 	return nil
 }
 
-// revokeExpired revokes the expired leases of a range. It returns when the next may expire.
+// revokeExpired revokes the expired leases of a range. It returns the time of the next step.
 func (l *Lessor) revokeExpired(h *leadership) base.Instant {
 	var until base.Instant
 	lease, held := l.cfg.Store.Lease(h.id)
@@ -204,7 +204,8 @@ func (l *Lessor) revokeExpired(h *leadership) base.Instant {
 		l.markIdle(h)
 		return next
 	}
-	return min(next, now.Add(l.cfg.HibernateAfter/4)) // it must not hibernate before: time in which no request could be answered does not count
+	// Step again in time to call KeepAwake. A hibernated range has no visible leader lease, so its client leases would not expire.
+	return min(next, now.Add(l.cfg.HibernateAfter/4))
 }
 
 // revoke proposes the revocation of a lease, in the term in which it was decided.

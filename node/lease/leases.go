@@ -68,7 +68,7 @@ func (l *Leases) coordinator(ctx context.Context, ks base.KeyspaceID) Coordinato
 
 // Propose implements Executor.
 func (s steps) Propose(key []byte, cmd *kvpb.Command) (proto.Message, error) {
-	cmd.NowMicros = 0 // that of this step
+	cmd.NowMicros = 0 // a repeated command has the time of its last attempt; the router replaces 0 with the present
 	return s.l.router.Write(s.ctx, s.ks, key, cmd)
 }
 

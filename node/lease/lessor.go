@@ -205,7 +205,7 @@ func (l *Lessor) signal() {
 	}
 }
 
-// Step steps the leaderships. It returns when to step them again if no change is reported before (Due). Callers that step the Lessor themselves, as
+// Step steps the leaderships. It returns the time of the next step, if no change is reported before (Due). Callers that step the Lessor themselves, as
 // they do the store, use it in place of Start.
 func (l *Lessor) Step() base.Instant {
 	next := base.Never

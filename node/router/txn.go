@@ -19,6 +19,7 @@ import (
 )
 
 // Transactions over several ranges. meta/txn contains the protocol. This file sends its commands, and recovers transactions whose coordinator has failed.
+// A client's request gets here from Router.write or Router.ReadTxn, which call coordinate if its keys lie in several ranges.
 
 // AllowsTxns reports whether the cluster version allows transactions over several ranges.
 func (r *Router) AllowsTxns() bool { return r.store.AllowsTxns() }

@@ -214,7 +214,7 @@ func timedOut(ctx context.Context, err error) error {
 	return err
 }
 
-// stream does the same for streams, which have no time-out. A range stream is drained like a unary call; other streams last until one side ends them.
+// stream is like unary, for streams, which have no time-out. A range stream is drained like a unary call; other streams last until one side ends them.
 func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
 	c := s.counts.start(info.FullMethod)
 	err := s.answerStream(srv, ss, info, handler)

@@ -111,7 +111,8 @@ func (m *directMethod) LeaseKeys(context.Context, base.KeyspaceID, int64) ([][]b
 	return nil, false, errMustWait
 }
 
-// isSimple reports whether a request names only single keys, and no lease. It is then quick to evaluate, and needs no other range.
+// isSimple reports whether a request names only single keys, and no lease. It is then quick to evaluate, and has no lease to attach.
+// The keys of a transaction may still lie in several ranges: its attempt then does not start, or fails, and Wait completes the call.
 func isSimple(req any) bool {
 	switch r := req.(type) {
 	case *pb.RangeRequest:
@@ -138,7 +139,7 @@ func areSimple(ops []*pb.RequestOp) bool {
 	})
 }
 
-// try starts the request of an admitted call. It returns nil if a check fails; the ordinary handler then reports why.
+// try starts the request of an admitted call. It returns nil if a check fails, or if the router cannot start it at once. Wait then runs the ordinary handler.
 func (d *directCall) try(timeout time.Duration, wake func()) router.Attempt {
 	cfg, ks := d.m.s.cfg, d.pass.Keyspace
 	if d.m.s.checkLeader(d, d.req) != nil {

@@ -16,8 +16,8 @@ import (
 	"github.com/cairndb/cairn/node/lease"
 )
 
-// Keep-alives of a stream are batched: a client with ten thousand leases waits for a few responses, not ten thousand. An expiring lease is answered
-// once it has ended. Neither such leases nor those of a range without a leader delay the others.
+// Keep-alives of a stream are batched: a client with ten thousand leases waits for a few responses, not ten thousand. A lease that is ending (RFC 6)
+// is answered once it has ended. Neither such leases nor those of a range without a leader delay the others.
 
 // keepStream is a stream of keep-alives.
 type keepStream struct {
@@ -29,8 +29,8 @@ type keepStream struct {
 	sends  sync.Mutex
 }
 
-// LeaseKeepAlive renews a lease for each message. Responses for leases of one range keep the order of the messages, except for expiring leases. As in etcd, the stream ends if a
-// lease cannot be answered in time.
+// LeaseKeepAlive renews a lease for each message. Responses for leases of one range keep the order of the messages, except for ending leases.
+// As in etcd, the stream ends if a lease cannot be answered in time.
 func (s *leaseService) LeaseKeepAlive(stream pb.Lease_LeaseKeepAliveServer) error {
 	leases, ks := s.leases(stream.Context())
 	work, ctx := errgroup.WithContext(stream.Context())
@@ -126,7 +126,7 @@ func (k *keepStream) renew(ctx context.Context, ids []int64) {
 	}
 }
 
-// answerEnded answers for an expiring lease.
+// answerEnded answers for an ending lease, once its outcome is known.
 func (k *keepStream) answerEnded(ctx context.Context, id int64) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, k.s.cfg.RequestTimeout, errServerTimeout)
 	defer cancel()

@@ -89,7 +89,8 @@ func (s *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest)
 	return resp, nil
 }
 
-// Txn evaluates the comparisons and executes one of the two branches. If neither branch writes, it is a read.
+// Txn evaluates the comparisons and executes one of the two branches. If neither branch writes, it is a read. If its keys lie in several ranges,
+// the router runs two-phase commit (node/router/txn.go).
 func (s *kvService) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 	cmd, err := s.cfg.txnCommand(ctx, req)
 	if err != nil {

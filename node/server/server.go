@@ -100,7 +100,7 @@ func (c *Config) Validate() error {
 type Server struct {
 	*grpc.Server               // serves the HTTP handler, and all connections if Config.GRPCGo is set
 	front        *front.Server // serves them otherwise
-	cfg          *services
+	cfg          *services     // the Config, and the parts of the node
 	health       *health.Server
 	late         map[string]*lateService // by name
 	calls        *calls

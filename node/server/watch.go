@@ -235,7 +235,7 @@ func (w *watchStream) Outs(outs []watchhub.Out) {
 		w.sending = true
 		plan := w.s.plans.Get().(*plan)
 		w.queue, plan.spare = plan.spare, nil
-		w.s.streams.Go(func() { w.send(plan) }) // allowed, since the stream's other goroutine still runs
+		w.s.streams.Go(func() { w.send(plan) }) // cannot race with the group's Wait: the stream's receive goroutine is still in the group
 	}
 	w.queue = append(w.queue, outs...)
 	for i := range outs {

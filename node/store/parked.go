@@ -35,8 +35,8 @@ func (s *Store) AwaitUnlocked(locked *apply.Locked, deadline base.Instant, done 
 	s.unpark(locked.Range) // the lock may be gone already
 }
 
-// DismissTxns returns the transactions that wait for their turn to a coordinator that seems to have failed. Otherwise they would lock their ranges one after
-// the other, each until it is recovered.
+// DismissTxns refuses the queued transactions of a coordinator that seems to have failed. Otherwise they would lock their ranges one after the other,
+// each until it is recovered.
 func (s *Store) DismissTxns(coordinator base.NodeID) {
 	s.parked.mu.Lock()
 	for _, list := range s.parked.of {
