@@ -2,14 +2,17 @@ package store
 
 import (
 	"bytes"
+	"slices"
 	"testing"
 
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/raftgroup/support"
+	"github.com/cairndb/cairn/transport"
 )
 
 func wireMessages() []raftgroup.Message {
@@ -142,4 +145,30 @@ func FuzzRaftFrame(f *testing.F) {
 			t.Fatalf("decoded again: got %d messages, error %v; want %d", len(twice), err, len(ms))
 		}
 	})
+}
+
+// frameSizes is a transport that only records the sizes of frames.
+type frameSizes struct {
+	transport.Transport
+	sizes []int
+}
+
+func (f *frameSizes) Send(_ base.NodeID, _ transport.Class, frame []byte) error {
+	f.sizes = append(f.sizes, len(frame))
+	return nil
+}
+
+func TestLargeEntryStartsAFrame(t *testing.T) {
+	var ms []raftgroup.Message
+	for _, mib := range []int{1, 1, 1, 7, 1} {
+		ms = append(ms, raftgroup.Message{ToNode: 2, Raft: &raftpb.Message{Entries: []*raftpb.Entry{{Data: make([]byte, mib<<20)}}}})
+	}
+	sent := &frameSizes{}
+	new(frameBuilder).send(&Store{transport: sent}, ms)
+	for i := range sent.sizes {
+		sent.sizes[i] >>= 20
+	}
+	if want := []int{3, 7, 1}; !slices.Equal(sent.sizes, want) {
+		t.Errorf("got frames of %v MiB, want %v", sent.sizes, want)
+	}
 }

@@ -237,14 +237,15 @@ func (f *frameBuilder) send(s *Store, ms []raftgroup.Message) {
 		if !ok {
 			f.order = append(f.order, m.ToNode)
 		}
-		if len(frame) > base.MaxFrameBytes/2 {
-			s.sendFrame(m.ToNode, frame)
-			frame = nil
-		}
+		earlier := len(frame)
 		frame, err := appendRaftMessage(frame, m)
 		if err != nil {
 			s.fatal(err)
 			return
+		}
+		if earlier > 0 && len(frame) > base.MaxFrameBytes/2 { // a frame is a sequence of messages, so it can be cut between any two
+			s.sendFrame(m.ToNode, frame[:earlier:earlier])
+			frame = frame[earlier:]
 		}
 		f.frames[m.ToNode] = frame
 	}
