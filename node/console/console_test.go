@@ -241,3 +241,19 @@ func TestSurveyAddsCauses(t *testing.T) {
 		t.Errorf("leader after a failover that the index lacks: got n%d, want n2", got)
 	}
 }
+
+// Alarms and problems of databases come from the survey, so a page must not say that all is well before it has one.
+func TestViewSaysWhetherNodesWereAsked(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := (&world{}).start(t.TempDir())
+		defer c.Stop()
+		time.Sleep(time.Minute)
+		before := time.Now().Add(-time.Second)
+		frames := watch(t, c, time.Minute)
+		for at, want := range map[time.Time]bool{before: false, time.Now(): true} {
+			if entry := entryAt(frames, at, "cluster"); strings.Contains(entry, `"surveyed":true`) != want {
+				t.Errorf("at %v: got %s, want surveyed: %t", at, entry, want)
+			}
+		}
+	})
+}

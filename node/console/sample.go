@@ -105,7 +105,7 @@ func (s *sampler) take(ctx context.Context, open bool) *sample {
 	}
 	x.addNodes(due(&s.nodesMeasured, x.now, time.Duration(len(x.members.Nodes))*measurePerNode))
 	cluster := clusterEntry{Self: x.self, Reporter: x.members.ToldBy, StaleSince: s.staleSince, Partial: s.records == nil}
-	cluster.Alarms = s.survey.nodes[x.self].GetAlarms()
+	cluster.Surveyed, cluster.Alarms = s.survey.nodes != nil, s.survey.nodes[x.self].GetAlarms()
 	if r := s.records; r != nil {
 		cluster.FailedAfterMillis = policy.Cluster(policy.Of(r.policies, 0)).Cluster.FailedAfterMillis
 		x.addRanges(r, due(&s.rangesMeasured, x.now, time.Duration(s.ranges)*measurePerRange))

@@ -14,6 +14,8 @@ type clusterEntry struct {
 	StaleSince int64 `json:"staleSince,omitempty"`
 	// Partial is set if the view has only nodes, because reading the rest costs too much while no page is open.
 	Partial bool `json:"partial,omitempty"`
+	// Surveyed is set if the nodes have been asked. Otherwise the view lacks alarms and the problems of databases.
+	Surveyed bool `json:"surveyed,omitempty"`
 	// Alarms refuse writes: NOSPACE, CORRUPT.
 	Alarms []string `json:"alarms,omitempty"`
 }

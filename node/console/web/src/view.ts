@@ -1,7 +1,7 @@
 // The types of the stream. ../../view.go documents them.
 
 export interface Entries {
-  cluster: { self: number; reporter?: number; failedAfter?: number; staleSince?: number; partial?: boolean; alarms?: string[] }
+  cluster: { self: number; reporter?: number; failedAfter?: number; staleSince?: number; partial?: boolean; surveyed?: boolean; alarms?: string[] }
   node: {
     name: string
     address: string

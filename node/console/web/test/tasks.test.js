@@ -30,7 +30,7 @@ describe('a database on four nodes', () => {
   })
 
   it('drains a node, shows the progress, and shows the time before', () => visit(browser, url, async page => {
-    await headline(page, 'All 6 shards are served')
+    await headline(page, 'All 6 shards are served. Nothing needs you.')
     const leaders = name => page.getByRole('img', { name: new RegExp(`^${name}: \\d+ copies, [1-9]`) })
     const name = (await leaders('db.').first().getAttribute('aria-label')).split(':')[0]
     await page.keyboard.press('/')

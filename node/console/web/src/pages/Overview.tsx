@@ -26,8 +26,9 @@ export function Overview() {
   const all = problems()
   const active = operations.filter(op => op.active)
   const needs = `${all.length === 0 ? 'Nothing' : `${capital(word(all.length))} thing${all.length > 1 ? 's' : ''}`} ${verb(all.length > 1 ? 'need' : 'needs')} you.`
+  const known = all.length > 0 || info?.surveyed
   return (
-    <Page title="Overview" headline={`${servedText(mainKind())}. ${needs}`} command="cairn status">
+    <Page title="Overview" headline={`${servedText(mainKind())}. ${known ? needs : ''}`.trim()} command="cairn status">
       {all.length + active.length > 0 && (
         <div class="two lead">
           {all.length > 0 && (
