@@ -2,9 +2,11 @@ package postgres
 
 import (
 	"fmt"
+	"log/slog"
 	"reflect"
 	"strings"
 	"testing"
+	"time"
 )
 
 func TestParseDocument(t *testing.T) {
@@ -55,5 +57,18 @@ func TestNextAgentLayersStoredDocumentOverFile(t *testing.T) {
 	want := &Settings{Parameters: map[string]string{"work_mem": "10000000", "jit": "false", "lock_timeout": "3s"}, HBA: []string{"local all all reject", "local all all peer"}}
 	if got := cfg.with(next.document); !reflect.DeepEqual(got, want) {
 		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+func TestCopyAfterADropHasTimeToBecomeHealthy(t *testing.T) {
+	in, err := newInstance(&Agent{cfg: Config{Directory: t.TempDir(), Listen: "db1:5432"}, log: slog.New(slog.DiscardHandler)}, 0)
+	if err == nil {
+		err = in.drop(t.Context())
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	if since := time.Since(in.observed.healthyAt); since > unhealthyAfter {
+		t.Errorf("a new copy would count as unhealthy for %v already", since)
 	}
 }

@@ -379,7 +379,7 @@ func (in *instance) drop(ctx context.Context) error {
 	in.files.Unlock()
 	in.mu.Lock()
 	defer in.mu.Unlock()
-	in.observed, in.warnings = observation{}, map[topic]string{}
+	in.observed, in.warnings = observation{healthyAt: time.Now()}, map[topic]string{}
 	return nil
 }
 
