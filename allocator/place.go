@@ -321,7 +321,11 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 		if !n.known && len(n.held) == 0 {
 			continue
 		}
-		w := s.costOf(q.v, q.keep.with(slot(i)))
+		voters := q.v.voters // for a node that keeps its voter
+		if !q.keep.has(slot(i)) {
+			voters = q.keep.with(slot(i))
+		}
+		w := s.costOf(q.v, voters)
 		c := p.score(slot(i), w, p.targetLoad.deltaAdd(n, q.v.e.bytes))
 		against := p.checkNode(q, slot(i))
 		if against == reasonNone {
@@ -329,7 +333,7 @@ func (p *pass) scoreAll(q *search) (all []Score) {
 		}
 		switch {
 		case against == reasonConstraints:
-			c.Against = "would violate " + s.violated(q.v, q.keep.with(slot(i)))
+			c.Against = "would violate " + s.violated(q.v, voters)
 		case against == reasonRefused:
 			c.Against = against.String() + ": " + q.v.x.refused[n.ID]
 		case against != reasonNone:

@@ -176,3 +176,18 @@ func TestWaitingForABusyNodeIsNotStuck(t *testing.T) {
 		t.Errorf("got %+v, want a replica on n4 that waits for its turn", x)
 	}
 }
+
+func TestVoterSharesNoLocalityWithItself(t *testing.T) {
+	s := allocator.NewSnapshot()
+	r := allocator.Range{ID: 1, Generation: 1, Leader: 1}
+	for i, zone := range []string{"a", "b", "c"} {
+		id := base.NodeID(i + 1)
+		s.SetNode(allocator.Node{ID: id, State: allocator.Active, Locality: []allocator.Tier{{Key: "zone", Value: zone}}})
+		r.Replicas = append(r.Replicas, allocator.Replica{Node: id})
+	}
+	s.Put(r)
+	candidates := allocator.Explain(s, 1, 0).Candidates
+	if len(candidates) != 3 || slices.ContainsFunc(candidates, func(c allocator.Score) bool { return !strings.Contains(c.Parts, "shared localities 0") }) {
+		t.Errorf("got %+v, want three nodes that share no locality", candidates)
+	}
+}
