@@ -2,7 +2,7 @@ package allocator
 
 import "fmt"
 
-// A node whose disk is almost full sheds replicas before anything else is balanced, whatever its share. It receives nothing above diskFull and sheds
+// A node whose disk is almost full sheds replicas before anything else is balanced, whatever its share. It receives nothing above DiskFull and sheds
 // above diskShedding, so that replicas do not return at once. Its disk usage is the last report, corrected by what has arrived and left since: disks
 // report freed space late.
 

@@ -228,7 +228,7 @@ func (a *impact) checkSpace(next string) {
 		if n.DiskBytes == 0 {
 			return // disk size unknown
 		}
-		free += max(0, int64(diskFull*float64(n.DiskBytes))-n.DiskUsed-n.incoming)
+		free += max(0, int64(DiskFull*float64(n.DiskBytes))-n.DiskUsed-n.incoming)
 	}
 	if a.bytes > free {
 		a.out.add(0, fmt.Sprintf("the other nodes would have to take %d bytes, and have space for %d", a.bytes, free), next)

@@ -269,7 +269,7 @@ func (w *world) check(d allocator.Decision) {
 		n := w.nodes[id]
 		i := slices.IndexFunc(r.Replicas, func(x allocator.Replica) bool { return x.Node == id })
 		learner := i >= 0 && r.Replicas[i].Role == allocator.Learner && d.Goal == allocator.GoalJoint
-		full := n.DiskBytes > 0 && float64(n.DiskUsed+r.Bytes) > 0.95*float64(n.DiskBytes)
+		full := n.DiskBytes > 0 && float64(n.DiskUsed+r.Bytes) > 0.9*float64(n.DiskBytes)
 		overloaded := n.Overloaded != "" && (d.Goal == allocator.GoalDrain || d.Goal > allocator.GoalFactor)
 		if n.State != allocator.Active || n.Cordoned || n.Draining || !learner && (full || overloaded) || i >= 0 && !learner {
 			w.t.Fatalf("%+v: adds a replica on a node that must not get one: %+v", d, n)

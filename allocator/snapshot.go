@@ -392,18 +392,18 @@ func (s *Snapshot) refresh(at slot) bool {
 	return changed
 }
 
-// diskFull is the share of a disk above which the planner gives its node no replica. Compactions and snapshots need the rest. The node
-// applies a separate limit to reservations, reserveDiskPermille in meta/scheduler.
-const diskFull = 0.95
+// DiskFull is the share of a disk above which its node receives no replica. Compactions and snapshots need the rest. The node applies the
+// same limit to reservations: with a lower one, the planner would keep choosing a node that refuses.
+const DiskFull = 0.9
 
 // full reports whether the disk would be full after receiving more bytes.
 func (n *node) full(more int64) bool {
-	return n.DiskBytes > 0 && float64(max(n.DiskUsed+n.incoming, n.used())+more) > diskFull*float64(n.DiskBytes)
+	return n.DiskBytes > 0 && float64(max(n.DiskUsed+n.incoming, n.used())+more) > DiskFull*float64(n.DiskBytes)
 }
 
 // toldFull reports whether the disk was full according to the node's last report.
 func (n *node) toldFull() bool {
-	return n.DiskBytes > 0 && float64(n.DiskUsed) > diskFull*float64(n.DiskBytes)
+	return n.DiskBytes > 0 && float64(n.DiskUsed) > DiskFull*float64(n.DiskBytes)
 }
 
 // alive reports whether the node's replicas count for quorums.

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"time"
 
+	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/change"
@@ -92,7 +93,7 @@ func (r *Reservations) checkRoom(id base.RangeID, bytes int64, urgent, renewed b
 		return ""
 	case load+room.Snapshots*ReserveSmallShare > limit*ReserveSmallShare:
 		return fmt.Sprintf("is already receiving %d replicas; the limit is %d", n, limit)
-	case room.DiskBytes > 0 && room.DiskUsed+coming > room.DiskBytes/1000*reserveDiskPermille:
+	case room.DiskBytes > 0 && float64(room.DiskUsed+coming) > allocator.DiskFull*float64(room.DiskBytes):
 		return fmt.Sprintf("has too little disk space: %d of %d MiB are used, and %d MiB are arriving", room.DiskUsed>>20, room.DiskBytes>>20, coming>>20)
 	case !urgent && len(r.refusedUrgent) > 0:
 		return "is reserved for ranges that lack a replica"
