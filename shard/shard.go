@@ -209,6 +209,6 @@ type Throttler interface {
 type Supervisor interface {
 	// PrepareYield does the slow part of a hand-over, such as a checkpoint, while the copy still serves. It may take a minute. If it fails, Yield is not called.
 	PrepareYield(ctx context.Context, id ID, e Epoch, to Member) error
-	// SetPaused reports whether an operator has paused the shard. While it is paused, the storage must not start or repair the copy's server. Fencing still applies.
+	// SetPaused tells the storage whether an operator has paused the shard. If so, the storage must not start or repair the copy's server. Fencing still applies.
 	SetPaused(ctx context.Context, id ID, paused bool) error
 }

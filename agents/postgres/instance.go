@@ -85,7 +85,7 @@ const (
 	aboutSlots
 )
 
-// refusal is an error that retries cannot fix. It ends a standby's task, so that Cairn records it, and may place the copy elsewhere.
+// refusal is an error that ends a standby's task, which retries all other errors. Cairn records it, and calls Follow again or places the copy elsewhere.
 type refusal struct{ error }
 
 func refuse(format string, args ...any) error { return refusal{fmt.Errorf(format, args...)} }
@@ -303,7 +303,7 @@ var standbyLimits = []struct {
 	{"max_worker_processes", "max_worker_processes setting", 8},
 }
 
-// standbyOptions returns the options that raise standbyLimits to the primary's values. So these shrink on the primary first.
+// standbyOptions returns the options that raise standbyLimits to the primary's values. So a lower value takes effect on the primary first.
 func (in *instance) standbyOptions(ctx context.Context, control map[string]string) (options []string, err error) {
 	for _, limit := range standbyLimits {
 		needed, _ := strconv.Atoi(control[limit.control])
@@ -383,7 +383,8 @@ func (in *instance) drop(ctx context.Context) error {
 	return nil
 }
 
-// deleteData stops the server, and deletes its directory. If that may have commits which no other copy has, it is renamed instead.
+// deleteData stops the server, and deletes its directory. It renames it instead if it has another database, was promoted by hand, or is that of a former
+// asynchronous primary: those may have commits that no other copy has.
 func (in *instance) deleteData(ctx context.Context, st *state) error {
 	if err := in.server.stop(ctx); err != nil {
 		return err

@@ -137,7 +137,7 @@ func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err
 	return local.conn, nil
 }
 
-// restartForPromotion applies pending parameters. Without hot standby, the server also accepts limits below those of its former primary.
+// restartForPromotion applies pending parameters. Without hot standby, the server also accepts standbyLimits below those of its former primary.
 func (in *instance) restartForPromotion(ctx context.Context, timeline shard.Epoch) error {
 	if err := in.stop(ctx, "restart before the promotion"); err != nil {
 		return err
@@ -237,7 +237,7 @@ func barrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) (lsn uint64, err
 	return lsn, nil
 }
 
-// confirm changes the members.
+// confirm changes the members. It does not compare generations: a late call has been cancelled, so instance.do refuses it.
 func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
 	p.members.Store(&c)
 	conn, err := p.in.setRule(ctx, c, p.rule)

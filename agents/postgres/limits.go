@@ -30,7 +30,7 @@ const (
 	restartAfter = 15 * time.Second
 	// startInterval separates the starts of a server that fails at once.
 	startInterval = time.Second
-	// maxStarts is the number of starts in a row after which a server that does not run counts as unable to start. One more may be for a limit that has grown.
+	// maxStarts is the number of starts in a row after which a stopped server counts as unable to start. It allows for a restart that raises standbyLimits.
 	maxStarts = 3
 	// unhealthyAfter is how long a server may neither lead nor stream before that fails a rollout: longer than a failover or a restart.
 	unhealthyAfter = 15 * time.Second

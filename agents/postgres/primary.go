@@ -30,7 +30,7 @@ type primary struct {
 	successor int    // pid of the WAL sender for the hand-over that was prepared last
 
 	open    atomic.Bool // a majority has the first record
-	fenced  atomic.Bool // the server has loaded the module
+	fenced  atomic.Bool // the server has loaded the module, so it fences itself
 	members atomic.Pointer[shard.Copy]
 
 	lacksSlots atomic.Bool // some members have none
@@ -60,7 +60,7 @@ func (in *instance) watchPrimary(c shard.Copy) *primary {
 // serves reports whether clients should use the primary.
 func (p *primary) serves() bool { return p != nil && p.open.Load() && p.leads() }
 
-// watchdog fences a server without the module, by stopping its processes while it has no lease. They continue if the lease returns.
+// watchdog fails after leaseGrace without a lease. Until then, it freezes a server that lacks the module, and resumes it if the lease returns.
 func (p *primary) watchdog(ctx context.Context) error {
 	if err := poll(ctx, func() (bool, error) { return p.open.Load(), nil }); err != nil {
 		return err
@@ -185,7 +185,7 @@ func (p *primary) upkeep(ctx context.Context, conn *pgx.Conn) {
 	}
 }
 
-// inspectSettings updates the warnings about the module and about what needs a restart, which happens at the given time.
+// inspectSettings updates the warnings about the module and about what needs a restart. restarts tells the operator when that will happen.
 func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restarts string) (module bool, err error) {
 	var requests uint64
 	var weakened string
@@ -228,7 +228,8 @@ func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restart
 	return module, err
 }
 
-// sqlPrimaryNeedsRestart is true for a row of pg_settings that would change if the server restarted as a primary. Of the agent's options, only limits count.
+// sqlPrimaryNeedsRestart is true for a row of pg_settings that would change if the server restarted as a primary. Of the command-line options, only
+// standbyLimits count.
 const sqlPrimaryNeedsRestart = `case when source = 'command line' then name like 'max\_%' else pending_restart end`
 
 // pendingRestart returns the names of those parameters.

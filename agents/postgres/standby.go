@@ -191,6 +191,7 @@ func (s *standby) inspectSource(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
+	// "offset 0" keeps the subquery separate, so that its functions, which fail during recovery, run only on a primary.
 	s.source, err = queryOne[source](ctx, conn, `
 		select system_identifier, timeline, flushed,
 		       coalesce(pg_read_file('pg_wal/' || upper(lpad(to_hex(timeline), 8, '0')) || '.history', 0, 1 << 24, true), ''), epoch <> ''
@@ -219,8 +220,9 @@ func (s *standby) attach(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		// WAL beyond the fork that was not replayed may be only part of a record. One restart may save the rewind: then only complete records count.
 		if s.diverged(at) && !s.diverged(shard.Position{Epoch: at.Epoch, Offset: s.replayed}) && s.lastStart.Before(s.started) {
-			return errors.Join(progress("restarting"), s.stop(ctx, "its WAL may end within a record")) // afterwards only complete records count
+			return errors.Join(progress("restarting"), s.stop(ctx, "its WAL may end within a record"))
 		} else if s.diverged(at) {
 			return s.rewind(ctx, at)
 		}
@@ -322,7 +324,8 @@ func (s *standby) onStreaming(ctx context.Context) error {
 	return nil
 }
 
-// sqlStandbyNeedsRestart is true for a row s of pg_settings that would change if a standby restarted. A limit that standbyOptions has raised can only grow.
+// sqlStandbyNeedsRestart is true for a row s of pg_settings that would change if a standby restarted. A parameter that standbyOptions has raised counts
+// only if its configured value is higher still.
 const sqlStandbyNeedsRestart = `pending_restart and (source <> 'command line' or exists (
 	select from pg_file_settings f
 	where f.name = s.name and f.sourcefile like '%/postgresql.auto.conf' and substring(f.setting from '^\d+$')::numeric > substring(s.setting from '^\d+$')::numeric))`
@@ -339,7 +342,7 @@ func (s *standby) upkeep(task context.Context) error {
 	if _, err := s.inspectSettings(ctx, local, when); err != nil || st.Paused {
 		return err
 	}
-	// A server pauses its replay if the primary has raised a limit above its own. When resumed, it exits, and standbyOptions raises the limit.
+	// A server pauses its replay if the primary has raised one of standbyLimits above its own. When resumed, it exits, and standbyOptions raises the value.
 	var pending bool
 	if err := local.QueryRow(ctx, `
 		select exists (select from pg_settings s where `+sqlStandbyNeedsRestart+`),

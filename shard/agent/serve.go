@@ -40,7 +40,7 @@ type server struct {
 
 // session lasts from an Attach until the next one, or until the node ends its Watch.
 type session struct {
-	id, number uint64
+	id, number uint64 // of the session, and of its last Lend
 	group      string
 	ctx        context.Context
 	end        context.CancelFunc
