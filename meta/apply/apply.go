@@ -238,7 +238,7 @@ type cmdResult struct {
 // refused returns an error to the command's client, and does not stop the store. It undoes nothing that the command has written.
 func refused(why error) (cmdResult, error) { return cmdResult{refusal: why}, nil }
 
-// command executes a command. An error stops the store.
+// command executes a command. mine is set if this node proposed it, and so needs the response. An error stops the store.
 func (p *pass) command(cmd *kvpb.Command, change *raftpb.ConfChangeV2, mine bool) (cmdResult, error) {
 	if _, ok := cmd.Body.(*kvpb.Command_ChangeReplicas); ok != (change != nil) && cmd.Body != nil {
 		return refused(errConfChange)

@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 )
 
-// The commands of transactions over several ranges (RFC 18). meta/txn sends them, and kv/eval evaluates the keys.
+// The commands of transactions over several ranges (RFC 18). meta/txn sends them, and kv/eval evaluates the keys. For mine, see pass.command.
 
 // Locked reports that a command or read must wait until a range has resolved its intent. It had no effect. The store waits, and tries again. It passes
 // the error on only if that takes long, and then it counts as a *base.Throttled.

@@ -2,8 +2,8 @@
 // lease that is anchored there. A Lessor is a state machine without I/O: it is given the time, and returns the leases to revoke. It exists for one
 // term of leadership, and nothing of it is replicated, so a keep-alive needs no log entry.
 //
-// No lease expires early. The lessor does not count wall time, but only time during which clients could have renewed their leases. If a step is late
-// by more than LessorLate, the node or something that it depended on was stalled. If the range's leader lease does not hold at a step, the node
+// No lease expires early. The lessor does not count wall time, but only time during which clients could have renewed their leases. If two steps are
+// more than LessorLate apart, the node or something that it depended on was stalled. If the range's leader lease does not hold at a step, the node
 // could not answer clients. Neither interval counts, for any lease. A new leader gives each lease its full TTL again, because it does not know the
 // latest keep-alives. Only a leader with a valid leader lease proposes a revoke, and the proposal can only commit in its own term.
 //

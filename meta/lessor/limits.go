@@ -4,7 +4,7 @@ import "time"
 
 // Limits, sizes and intervals, each with its reason.
 const (
-	// LessorInterval is the interval at which the leader of a range checks its client leases. A check that is up to LessorLate late still counts as
+	// LessorInterval is the interval at which the leader of a range checks its client leases. A gap of up to LessorLate between checks counts as
 	// time during which the node was available: several times the delays of a loaded machine, and less than the shortest TTL. LessorSoonest is the
 	// minimum pause between checks, and the maximum delay that it adds to an expiry; with a million leases, thousands are due each second.
 	// lessorLooks limits the leases per check, some milliseconds of work.

@@ -70,10 +70,10 @@ type Hub struct {
 	sources map[base.RangeID]*source
 	layout  []*source // by start key
 
-	catching map[sharing]*cursor
-	lost     []*part // parts whose range is unknown
-	search   bool    // the ranges of lost parts may be known now
-	grown    []*source
+	catching map[sharing]*cursor // cursors that are catching up, and that new watches may join
+	lost     []*part             // parts whose range is unknown
+	search   bool                // the ranges of lost parts may be known now
+	grown    []*source           // sources whose span has grown, so that waiting parts may attach
 
 	asks      map[uint64]asked
 	lastAsk   uint64
@@ -87,11 +87,11 @@ type Hub struct {
 	group  []*watch  // buffer of resumeParked, as is parked
 	parked []parking
 
-	blocked []*source // sources that block cursors, or did
-	stamps  []*source
-	closeAt base.Instant
-	asking  []*stream // for progress
-	touched []*part   // buffer of feedSource
+	blocked []*source    // sources that block cursors, or did
+	stamps  []*source    // sources whose delay before closing restarts at the next step
+	closeAt base.Instant // when the next blocking source may be closed (closing.go)
+	asking  []*stream    // for progress
+	touched []*part      // buffer of feedSource
 }
 
 // NewHub returns a hub without watches.

@@ -201,7 +201,8 @@ func (c Coordinator) attachAll(puts []*pb.PutRequest) (there bool, err error) {
 	return there, nil
 }
 
-// attach attaches a lease to r, the range of key. observed is a revision of that range from before the call.
+// attach attaches a lease to r, the range of key. observed is a revision of that range from before the call. GrantedRevision is no revision,
+// but a counter that distinguishes leases with the same ID.
 func (c Coordinator) attach(key []byte, id int64, r *metapb.RangeDescriptor, observed int64) error {
 	if desc.Contains(r, c.Keyspace, eval.LeaseAnchor(id)) {
 		return nil // its anchor range, which knows whether it exists

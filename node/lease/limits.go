@@ -5,7 +5,8 @@ import "time"
 // Limits, sizes and intervals, each with its reason.
 const (
 	// leaseAttachTries limits the attempts of a write whose lease is detached from the range at the same time. The lease's anchor range reports the
-	// end of the lease as soon as the first detachment starts, so the second attempt nearly always settles it.
+	// end of the lease as soon as the first detachment starts, so the second attempt nearly always settles it. It also limits the retries of
+	// keep-alives after splits.
 	leaseAttachTries = 4
 	// leaseQueryIDs limits the leases in one keep-alive request between nodes, and the items in a page of leases or of a lease's keys: some 100
 	// KB, which the leader handles within milliseconds.

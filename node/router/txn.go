@@ -121,7 +121,7 @@ func (x *txnExecutor) Locate(key []byte) (*metapb.RangeDescriptor, error) {
 func (x *txnExecutor) ProposeAll(all []txn.Proposal) []txn.Result {
 	var queue target
 	if p := all[0]; p.Command.GetTxnPrepare().GetInOrder() {
-		queue, _ = x.r.next(x.client, newRequest(x.ks, p.Key)) // without a target, it gets no extra time
+		queue, _ = x.r.next(x.client, newRequest(x.ks, p.Key)) // after an error, txnActive does not count this round as queued
 	}
 	x.mu.Lock()
 	x.roundBegan, x.queuesAt = x.r.store.Now(), queue.node

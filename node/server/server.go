@@ -103,14 +103,14 @@ type Server struct {
 	cfg          *services     // the Config, and the parts of the node
 	health       *health.Server
 	late         map[string]*lateService // by name
-	calls        *calls
+	calls        *calls                  // active ones, which a stop drains
 	counts       counts
 	// methods returns the permissions by full method name. It is first called by Serve, when all services are registered.
 	methods func() (map[string]*auth.Method, error)
 
 	traffic traffic
 	web     web
-	door    doorway
+	door    doorway        // hands accepted connections to their server
 	streams sync.WaitGroup // handlers of streams that have no natural end
 	ending  chan struct{}  // closed to end those streams
 	once    sync.Once
@@ -118,9 +118,9 @@ type Server struct {
 	keyspaceCounts keyspaceCounts
 
 	watchStreams watchStreams
-	guards       guards
+	guards       guards    // end long calls that require a leader and have lost it (leader.go)
 	plans        sync.Pool // of *plan, for sending watch streams
-	last         last
+	last         last      // the watch events encoded last, shared by all streams
 }
 
 // NewServer returns a server. It serves nothing before Serve.
