@@ -21,7 +21,7 @@ type NodeState uint8
 const (
 	Joining NodeState = iota
 	Active
-	Suspect // may have failed; nothing is moved yet
+	Suspect // may have failed; its replicas are replaced after their Placement.FailedAfter
 	Failed  // its replicas are replaced
 	Leaving // its replicas are moved away
 	Left    // holds nothing; replicas that are still listed there are removed
@@ -159,7 +159,7 @@ const (
 	GoalDiversity       // spread voters over localities
 	GoalBalance         // balance replicas and bytes over nodes
 	GoalLeader          // lead where the policy prefers it, and balance leaders over nodes
-	GoalSplit           // relieve leaders of hot ranges
+	GoalSplit           // lead a hot range from the least loaded voter, until meta/load splits it
 )
 
 // Score is the evaluation of one node as a place for a replica. Lower is better.

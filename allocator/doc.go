@@ -42,8 +42,8 @@ package allocator
 // If only the allocator's own decisions change the cluster, a range's voters improve in this order, where the first difference counts:
 // fewer leftovers, fewer lost voters, fewer on leaving nodes, closer to the wanted number, fewer violated constraints (required before
 // preferred), fewer pairs that share an outer tier, then an inner one. No goal makes an earlier one worse, and there are finitely many
-// sets of nodes. Balancing changes none of this. Each of its decisions lowers one sum over the whole snapshot by at least half a unit
-// squared. The property tests in laws_test.go check both under arbitrary changes.
+// sets of nodes. Balancing changes none of this. Each of its decisions lowers the imbalance, a sum over the whole snapshot, by at least
+// minGain. The property tests in laws_test.go check both under arbitrary changes.
 //
 // A disk that is almost full sheds replicas whatever the sum says. It receives none meanwhile, so this ends too.
 //
@@ -54,5 +54,5 @@ package allocator
 // # Faults
 //
 // Decisions may rest on outdated facts: each carries the generation of its range, and the range refuses it if that has changed. A new
-// scheduler does not know what its predecessor began, except for what descriptors show; the first goal finishes that. Two schedulers
-// that choose the same node meet its reservations. Replicas on a node without a record count as lost, so add nodes before ranges.
+// scheduler does not know what its predecessor began, except for what descriptors show; the first goal finishes that. If two schedulers
+// choose the same node, its reservations limit both. Replicas on a node without a record count as lost, so add nodes before ranges.

@@ -41,7 +41,7 @@ type proposal struct {
 }
 
 // The work of a pass is counted in compared nodes, for ranges that get no decision (planVisits). visitRange is the cost of looking at
-// a range. Each bucket may use at least one part in visitsLeast.
+// a range. Each bucket gets at least 1/visitsLeast of the budget.
 const (
 	visitRange  = 50
 	visitsLeast = 50
@@ -273,7 +273,7 @@ func (v *view) holders() (r set) {
 func quorum(n int) int { return n/2 + 1 }
 
 // safe reports whether a majority of the voters is alive and up to date at every step of the change, in any order. It tries each intermediate
-// state: a voters were added, w up-to-date voters were removed, and b that are down or behind. Replicas are swapped one at a time through a
+// state, counting added voters (a), removed up-to-date ones (w) and other removed ones (b). Replicas are swapped one at a time through a
 // joint configuration, so the number of voters stays between the first and the last. A new replica is up to date before it votes.
 func (v *view) safe(adds, removes set) bool {
 	removed := 0

@@ -364,7 +364,7 @@ func (p *pass) swap(v *view, g Goal, out slot, because string) (*proposal, reaso
 func (p *pass) swapFor(q *search, out slot, because string) (*proposal, reason) {
 	v := q.v
 	removes := set{}.with(out)
-	adds := set{n: 1}
+	adds := set{n: 1} // the node is not chosen yet, and safe needs only the count
 	switch n := &p.s.nodes[out]; {
 	case p.movesLeft(q.slow) < 1:
 		return nil, reasonMoveLimit

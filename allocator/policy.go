@@ -18,7 +18,7 @@ const (
 	defaultMovesPerNode = 2
 	defaultMoves        = 64
 	defaultImbalance    = 0.05
-	// One node of four, or a zone of three, is more than chance.
+	// Just below a third, so that the loss of one zone in three stops replacements (guard.go).
 	defaultFailedShare = 0.3
 	defaultFailedTier  = "zone"
 	defaultSlowAfter   = 10 * time.Minute

@@ -46,7 +46,7 @@ const (
 	decidePause = 10 * time.Second
 	// refusalLasts is how long a node gets no copy of a shard that its storage has refused: time for an operator to read the reason.
 	refusalLasts = 2 * time.Minute
-	// A node takes part in no further move while its writes take more than overloadedPutPermille of the normal time, which is the most that moves may
+	// A node is overloaded (allocator.Node.Overloaded) while its writes take more than overloadedPutPermille of the normal time, which is the most that moves may
 	// cost. Writes faster than overloadedPutLeast never count as slow. overloadedSync is the duration of a sync that blocks all later writes noticeably.
 	overloadedPutPermille = 2000
 	overloadedPutLeast    = 20 * time.Millisecond

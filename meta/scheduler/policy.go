@@ -111,7 +111,7 @@ func constraints(in []*metapb.Constraint) (out []allocator.Constraint) {
 	return out
 }
 
-// busyThreshold is the write latency above which a node takes part in no moves.
+// busyThreshold is the write latency above which a node is overloaded.
 type busyThreshold struct{ permille int64 }
 
 func busyThresholdOf(records []*metapb.PolicyRecord) busyThreshold {
@@ -124,7 +124,7 @@ func busyThresholdOf(records []*metapb.PolicyRecord) busyThreshold {
 	return s
 }
 
-// Overloaded returns the reason why a node with this load takes part in no moves, or "".
+// Overloaded returns the reason why a node with this load is overloaded, or "". allocator.Node.Overloaded describes the consequences.
 func Overloaded(records []*metapb.PolicyRecord, load *metapb.NodeLoad) string {
 	return busyThresholdOf(records).of(load)
 }

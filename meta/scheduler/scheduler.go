@@ -13,6 +13,7 @@
 //
 //	step.go          Step, and when to plan; start here
 //	known.go         the inputs: descriptors, nodes, policies, operations, reports
+//	policy.go        converts stored policies; when a node is overloaded
 //	ledger.go        decisions in flight: reserve, assign, finish
 //	withdraw.go      abandoned decisions
 //	reservations.go  the receiving node's side
@@ -68,7 +69,7 @@ const (
 	Assigned                   // the range's leader accepted it
 	Done                       // the descriptor shows it
 	Abandoned                  // it was abandoned; What has the reason
-	Withdrawn                  // it was abandoned, and the leader no longer follows it; What names the source
+	Withdrawn                  // it was abandoned, and the leader no longer follows it; What names the confirming node, or the expiry
 	Held                       // a goal has been blocked for long, or because many nodes fail; What has the reason
 	Freed                      // a goal is no longer blocked
 )

@@ -98,7 +98,7 @@ func (p *Placement) Start() {
 	p.wg.Go(p.throttle)
 }
 
-// Stop stops all schedulers. Changes that they requested from other nodes continue there.
+// Stop stops all schedulers. Their assignments are not withdrawn, and expire after change.AssignTimeout.
 func (p *Placement) Stop() {
 	p.cancel()
 	p.wg.Wait()
