@@ -237,8 +237,11 @@ func barrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) (lsn uint64, err
 	return lsn, nil
 }
 
-// confirm changes the members. It does not compare generations: a late call has been cancelled, so instance.do refuses it.
+// confirm changes the members.
 func (p *primary) confirm(ctx context.Context, c shard.Copy) error {
+	if c.Generation < p.members.Load().Generation {
+		return fmt.Errorf("generation %d is outdated", c.Generation)
+	}
 	p.members.Store(&c)
 	conn, err := p.in.setRule(ctx, c, p.rule)
 	if err != nil {

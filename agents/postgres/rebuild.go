@@ -307,7 +307,7 @@ func (in *instance) checkpointOwnTimeline(ctx context.Context, timeline shard.Ep
 	return err
 }
 
-// setAside saves the WAL that a rewind discards, if it may contain acknowledged commits.
+// setAside saves the WAL that a rewind discards, if it may contain acknowledged commits. The fork may be on an earlier timeline than at.
 func (s *standby) setAside(from uint64, at shard.Position) error {
 	if !s.copy.Async {
 		return nil
@@ -316,20 +316,24 @@ func (s *standby) setAside(from uint64, at shard.Position) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	for _, path := range s.server.walFiles(fmt.Sprintf("%08X", uint64(at.Epoch)) + strings.Repeat("?", 16)) {
+	saved := s.server.walFiles(historyName(at.Epoch))
+	for _, path := range s.server.walFiles(strings.Repeat("?", 24)) {
 		var high, segment uint64
 		info, err := os.Stat(path)
 		if _, scanErr := fmt.Sscanf(filepath.Base(path)[8:], "%8X%8X", &high, &segment); err != nil || scanErr != nil {
 			return errors.Join(err, scanErr)
 		}
 		if start := high<<32 + segment*uint64(info.Size()); start < at.Offset && from < start+uint64(info.Size()) {
-			if err := copyFile(path, filepath.Join(dir, filepath.Base(path))); err != nil {
-				return err
-			}
+			saved = append(saved, path)
+		}
+	}
+	for _, path := range saved {
+		if err := copyFile(path, filepath.Join(dir, filepath.Base(path))); err != nil {
+			return err
 		}
 	}
 	s.observe(func(o *observation) {
-		o.SetAside = fmt.Sprintf("the WAL of timeline %d from %s to %s is in %s; read it with pg_waldump", at.Epoch, formatLSN(from), formatLSN(at.Offset), dir)
+		o.SetAside = fmt.Sprintf("the WAL from %s to %s of timeline %d is in %s; read it with pg_waldump", formatLSN(from), formatLSN(at.Offset), at.Epoch, dir)
 	})
 	s.copy.Notify()
 	return nil

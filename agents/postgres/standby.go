@@ -266,7 +266,9 @@ func (s *standby) diagnose(ctx context.Context) error {
 	case time.Since(s.replayedAt) < stuckAfter:
 		return progress("replaying its local WAL")
 	case time.Since(s.replayedAt) > restartAfter && time.Since(s.stuckSince) > restartAfter || s.server.newestHistory() > at.Epoch+1 && at.Epoch < s.source.Timeline:
-		s.stuckSince = time.Time{} // a standby keeps its target timeline until it restarts, even if the leader is on another branch
+		// A standby keeps its target timeline until it restarts, even if the leader is on another branch. That target is likely if there is a
+		// timeline between the standby's own and the newest.
+		s.stuckSince = time.Time{}
 		return errors.Join(progress("restarting"), s.stop(ctx, "it does not stream"))
 	}
 	return fmt.Errorf("the WAL receiver does not connect: see %s", s.server.log)

@@ -1,7 +1,9 @@
 package postgres
 
 import (
+	"errors"
 	"fmt"
+	"io/fs"
 	"math/bits"
 	"os"
 	"os/exec"
@@ -203,4 +205,29 @@ func FuzzConfig(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestLateConfirmKeepsTheMembers(t *testing.T) {
+	p := &primary{}
+	p.members.Store(&shard.Copy{Generation: 5})
+	if err := p.confirm(t.Context(), shard.Copy{Generation: 4}); err == nil || p.members.Load().Generation != 5 {
+		t.Errorf("got the members of generation %d and the error %v, want generation 5 and an error", p.members.Load().Generation, err)
+	}
+}
+
+func TestWALOfAllDiscardedTimelinesIsSetAside(t *testing.T) {
+	const size = 0x100 // of a segment
+	s := &standby{instance: &instance{dir: t.TempDir(), server: server{data: t.TempDir()}}, copy: shard.Copy{Async: true, Notify: func() {}}}
+	discarded := []string{"000000020000000000000002", "000000020000000000000003", "00000003.history", "000000030000000000000003", "000000030000000000000004"}
+	err := os.Mkdir(s.server.path("pg_wal"), 0o700)
+	for _, name := range append([]string{"000000020000000000000001", "000000030000000000000005"}, discarded...) {
+		err = errors.Join(err, os.WriteFile(s.server.path("pg_wal", name), make([]byte, size), 0o600))
+	}
+	if err := errors.Join(err, s.setAside(2*size+1, shard.Position{Epoch: 3, Offset: 4*size + 1})); err != nil {
+		t.Fatal(err)
+	}
+	saved, _ := fs.Glob(os.DirFS(filepath.Join(s.dir, "set-aside", "3-401")), "*")
+	if !slices.Equal(saved, discarded) {
+		t.Errorf("saved %v, want %v", saved, discarded)
+	}
 }
