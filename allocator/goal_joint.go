@@ -35,7 +35,7 @@ func planJoint(p *pass, v *view) (*proposal, reason) {
 	}
 	return &proposal{
 		goal: GoalJoint, voters: v.voters, removes: set{}.with(l), leader: none,
-		reason: fmt.Sprintf("removing a leftover learner on %s: no voter is missing", p.s.idOf(l)),
+		reason: fmt.Sprintf("removing a leftover learner on %s: it is not needed, or its node is unsuitable", p.s.idOf(l)),
 	}, reasonNone
 }
 
