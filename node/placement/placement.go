@@ -65,6 +65,7 @@ type Placement struct {
 
 	wake   chan struct{} // capacity 1; signals a leader change of an index range
 	sys    chan struct{} // capacity 1; signals a change of the records in sys
+	loaded chan struct{} // closed when they have been read for the first time
 	ctx    context.Context
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
@@ -84,7 +85,8 @@ func New(cfg Config, s *store.Store, rt *router.Router, m Members, sh Shards) *P
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &Placement{
-		cfg: cfg, store: s, router: rt, members: m, shards: sh, wake: make(chan struct{}, 1), sys: make(chan struct{}, 1), ctx: ctx, cancel: cancel, stored: &stored{},
+		cfg: cfg, store: s, router: rt, members: m, shards: sh, wake: make(chan struct{}, 1), sys: make(chan struct{}, 1),
+		loaded: make(chan struct{}), ctx: ctx, cancel: cancel, stored: &stored{},
 		changed: make(map[base.RangeID]struct{}), runners: make(map[base.RangeID]*runner), hadScheduler: make(map[base.RangeID]struct{}),
 	}
 	p.admit = newAdmission(p.room, s.Now)
@@ -156,8 +158,14 @@ func signal(c chan struct{}) {
 	}
 }
 
-// run starts and stops schedulers as this node gains and loses index ranges.
+// run starts and stops schedulers as this node gains and loses index ranges. It starts none before it knows the policies and operations:
+// with the default policy, a scheduler would remove replicas and ignore constraints.
 func (p *Placement) run() {
+	select {
+	case <-p.loaded:
+	case <-p.ctx.Done():
+		return
+	}
 	for {
 		select {
 		case <-p.wake:

@@ -2,11 +2,14 @@ package placement
 
 import (
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/raftgroup"
 )
 
 // A later page overrides an earlier one: r2 and r3 end, and r3 is led again.
@@ -24,4 +27,17 @@ func TestMergePages(t *testing.T) {
 	if !proto.Equal(whole, want) {
 		t.Errorf("got %v, want %v", whole, want)
 	}
+}
+
+func TestNoSchedulerBeforePoliciesAreRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := New(Config{}, nil, nil, nil, nil) // starting a scheduler would use the store
+		p.OnReplicaChanged(raftgroup.StateChange{Range: base.RangeRoot, Descriptor: &metapb.RangeDescriptor{KeyspaceId: uint64(base.KeyspaceRoot)}})
+		p.wg.Go(p.run)
+		synctest.Wait()
+		p.Stop()
+		if _, pending := p.changed[base.RangeRoot]; !pending {
+			t.Error("the index range was checked, or forgotten, before the policies were read")
+		}
+	})
 }

@@ -3,6 +3,7 @@ package placement
 import (
 	"context"
 	"slices"
+	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -24,12 +25,16 @@ type stored struct {
 // watchSys reads policies and operations when the local replica of sys signals a change, and periodically. A node without a replica reads them more
 // often while it runs a scheduler, because an operator may be waiting for it.
 func (p *Placement) watchSys() {
+	loaded := sync.OnceFunc(func() { close(p.loaded) })
 	for {
-		if err := p.readSys(); err != nil && p.ctx.Err() == nil {
+		err := p.readSys()
+		if err == nil {
+			loaded()
+		} else if p.ctx.Err() == nil {
 			p.cfg.Logger.Debug("cannot read policies and operations; trying again", "error", err)
 		}
 		again := base.NodesInterval
-		if _, local := p.store.State(base.RangeSys); !local && len(p.allRunners()) > 0 {
+		if _, local := p.store.State(base.RangeSys); err != nil || !local && len(p.allRunners()) > 0 {
 			again = scheduler.DecideInterval
 		}
 		select {
