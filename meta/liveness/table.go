@@ -54,9 +54,9 @@ type Transition struct {
 
 // Table is the failure detector on the leader of `sys`. It starts empty with each leadership, and suspects no node before a whole window has passed.
 //
-// Nodes judge each other. A node reports against another if they share a range and it does not support it: the other does not ask, is not heard, or has a stalled disk
-// (raftgroup/support). A node is suspect when a majority of its reporters has been against it for a window. A single report may mean a broken link, so the node's own
-// heartbeats must be missing too. For a node that shares no range, only its heartbeats count.
+// Nodes judge each other. A node's reporters share a range with it. One is against the node if it does not support it, because the node's requests for support do not
+// arrive, or its disk has stalled (raftgroup/support). A node is suspect when a majority of its reporters has been against it for a window. With only one reporter, that
+// may be a broken link, so the node's own heartbeats must be missing too. For a node that shares no range, only its heartbeats count.
 //
 // Suspect nodes cannot report. And no node is declared failed unless most members are healthy: the leader of `sys` may be on the smaller side of a partition and must not
 // give up the larger side.

@@ -97,7 +97,7 @@ func nextDrain(op *metapb.Operation, w *ClusterState, pace *Pace) Change {
 // nextDecommission lets a node leave when no stored descriptor lists a replica there. Reading the descriptors must have started well after the node was marked, because earlier
 // decisions may still have placed replicas there.
 func nextDecommission(op *metapb.Operation, w *ClusterState, pace *Pace) (Change, error) {
-	if w.Replicas == nil { // read already; the next reading is soon
+	if w.Replicas == nil {
 		return report(op, w, pace, measure{unknown: "the stored descriptors have not been read yet"}), nil
 	}
 	var out Change

@@ -76,7 +76,7 @@ func (s *step) reserve() *Change {
 		return s.wait("all of its nodes are down: %s", operation.FormatNodes(left)) // an untried version must not become the stable one
 	}
 	if members := s.state.scope(&metapb.Rollout{Kind: config}); len(candidates) == 0 && len(left) > 0 && 2*len(filter(members, s.up)) < len(members) {
-		return s.wait("most nodes send no heartbeats") // they probably run, and would all change at once
+		return s.wait("most nodes send no heartbeats") // they probably run: ending now would give them all the new settings at once
 	}
 	if len(candidates) == 0 {
 		return s.end(left)
@@ -317,7 +317,7 @@ func (s *step) blocked(b *metapb.BatchNode) bool {
 	if target == nil {
 		return false
 	}
-	if b.Incarnation == 0 && s.settling() { // it was baking until Resume
+	if b.Incarnation == 0 && s.settling() { // Resume set 0: the batch was baking, so replicas may still be moving to it
 		return true
 	}
 	stopping := s.op.Nodes

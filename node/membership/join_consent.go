@@ -127,9 +127,8 @@ func (j *Joiner) bootstrapExpected(ctx context.Context, seen *survey) (waiting s
 	return reason, err
 }
 
-// notifyCandidate tells the candidate that this node has consented to that it is the candidate. A candidate that had first consented to another node
-// must be released by that node before it can consent to itself. If it was refused or crashed before that, it would wait for the better
-// candidate, which waits for it.
+// notifyCandidate asks the candidate that has this node's consent to consent to itself. That candidate may have been refused, or have crashed, after
+// this node released it and before it stored its own consent. It would then wait for a node with a lower address, which waits for it.
 func (j *Joiner) notifyCandidate(ctx context.Context, held *clusterpb.ConsentRequest, waiting []*peer) {
 	for _, p := range waiting {
 		if held != nil && bytes.Equal(p.id.StoreUuid, held.CandidateStoreUuid) {

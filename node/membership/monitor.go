@@ -21,6 +21,7 @@ import (
 // Every node sends a heartbeat to the leader of `sys` about once a second, with its load (gauges.go) and the nodes that it supports, and keeps the answer
 // (heartbeat.go). The leader of `sys` keeps the table of meta/liveness during its term, and writes changes into the nodes' records (monitor_leader.go).
 // A node that learns that it was declared failed does not serve until it has announced itself again (fence.go).
+// Members adds the reports and targets of rollouts to the same messages (members.go).
 
 // HeartbeatCluster gives a Monitor access to the cluster.
 type HeartbeatCluster interface {

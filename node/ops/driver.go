@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/node/systable"
 )
 
-// driver is the state that the loop keeps between passes. Losing it is harmless.
+// driver is the state that run keeps between passes. Losing it is harmless. Rollouts have a rollout.Driver instead.
 type driver struct {
 	replicas *operation.ReplicaCounts // result of the last index scan
 	nextScan time.Time                // earliest time of the next one

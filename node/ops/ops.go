@@ -1,4 +1,5 @@
-// Package ops stores operations, policies and configuration documents as records in `sys`, and drives the operations.
+// Package ops stores operations, policies and configuration documents as records in `sys`, and drives the operations: rollouts in rollouts.go, the
+// others in driver.go.
 //
 // All state is in `sys`, so the managers of all nodes can work at the same time. An operation starts or ends in one transaction over its record and those
 // of its nodes (see meta/operation); if two requests change the same record, one of them retries. On the leader of `sys`, the manager also determines the

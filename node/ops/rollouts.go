@@ -24,7 +24,7 @@ func (m *Manager) beginRollout(ctx context.Context, asked *metapb.Rollout, dryRu
 	err = m.change(ctx, func(r *records, t *systable.Txn) (_ bool, err error) {
 		s, complete := r.state(), asked
 		if asked.Kind == metapb.RolloutKind_ROLLOUT_KIND_CONFIG {
-			if asked.Reason != "" && s.Document(asked.Document).GetStable() != asked.From {
+			if asked.Reason != "" && s.Document(asked.Document).GetStable() != asked.From { // only the expiry of a time to live sets Reason
 				return false, refuse("another version has replaced the one that expired", "")
 			}
 			if complete, err = m.withDocument(ctx, asked, s); err != nil {
