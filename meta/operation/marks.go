@@ -99,7 +99,7 @@ func unmark(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64, h
 		}
 		var undoes []liveness.Event
 		switch {
-		case op.Kind == decommission:
+		case op.Kind == decommission && old.State == metapb.NodeState_NODE_STATE_LEAVING: // after a pause, the node may be suspect or failed
 			undoes = append(undoes, liveness.Recommission)
 		case op.Kind == drain && !slices.Contains(op.WereDraining, id):
 			undoes = append(undoes, liveness.Undrain)
