@@ -34,7 +34,7 @@ type Node struct {
 	Attributes []string
 	State      NodeState
 	Cordoned   bool // receives nothing new
-	Draining   bool // leads nothing
+	Draining   bool // leads nothing and receives nothing new, but keeps its replicas
 	// Suspected is how long the node has been suspect. 0 if it is not.
 	Suspected time.Duration
 	// Slow is the reason why the node is far slower than the other nodes (meta/liveness), or empty. Its leaders move away, and later its replicas.

@@ -8,7 +8,7 @@ import (
 
 // Dirty ranges. A range that changed, or lies on a node that changed, is classified: it goes into the bucket of the first goal that needs
 // something for it. A failed zone changes a third of a million ranges at once, so one pass classifies at most PlanSorts of them, and
-// later passes take the rest (Unprocessed). Goals work on what is classified already; balance, the last one, waits. Marking a node costs
+// later passes take the rest (Unprocessed). Goals work on what is classified already; balancing waits (nodesDirty). Marking a node costs
 // nothing: its list of ranges is walked from the first to the last while it continues to change. Only a new policy classifies everything
 // at once.
 

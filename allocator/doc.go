@@ -4,9 +4,9 @@ package allocator
 //
 // A Snapshot holds nodes, ranges, the policy, and decisions in flight. Decide classifies the ranges that changed since the last pass:
 // each goes into the bucket of the first goal that needs something for it. Then it serves the buckets in goal order, until it reaches
-// the limit of decisions, of concurrent moves, or of work per pass. Last, it balances replicas and leaders, starting with the most
-// loaded node. A range that cannot be helped stays in its bucket with a reason, which Withheld counts. Later passes resume where this
-// one stopped.
+// the limit of decisions, of concurrent moves, or of work per pass. Balancing has no bucket, and starts with the most loaded node:
+// for replicas before GoalLeader, for leaders at the end. A range that cannot be helped stays in its bucket with a reason, which Withheld
+// counts. Later passes resume where this one stopped.
 //
 // A goal is two functions. One reports whether the goal needs anything; it is cheap and runs for every range. The other returns a
 // proposal, or the reason why there is none. Explain calls the same functions and lists all nodes that they compared.

@@ -7,8 +7,8 @@ import (
 	"slices"
 )
 
-// Balance. The most overloaded node gives away the range that, at the best destination, reduces the imbalance most. Only ranges that no other goal
-// concerns are moved, and never to a place that violates more constraints or reduces diversity.
+// Balance. The node furthest above its share gives away a range: of a sample whose moves reduce the imbalance, the one with the best offer. Only
+// ranges that no other goal concerns are moved, and never to a place that violates more constraints or reduces diversity.
 
 const (
 	// sampleRanges is the number of a node's ranges that are compared. With this many, bytes even out in as many moves as counts do.

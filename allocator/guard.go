@@ -19,7 +19,7 @@ import (
 
 // guard limits replacements in a pass.
 type guard struct {
-	failing, in int
+	failing, in int // nodes that fail, and nodes in total
 	stop, slow  bool
 	text        string
 	tier        int             // index of the FailedTier

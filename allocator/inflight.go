@@ -40,7 +40,7 @@ func (s *Snapshot) Begin(d Decision) {
 	}
 }
 
-// recent reports whether the range belongs to the last eighth of all ranges that were moved for balance.
+// recent reports whether the range was moved for balance, and fewer than an eighth of all ranges have been since.
 func (s *Snapshot) recent(e *entry) bool {
 	return e.balanced != 0 && s.balanced-e.balanced < uint32(len(s.byRange)/8)
 }

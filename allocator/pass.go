@@ -63,7 +63,7 @@ type pass struct {
 	visits     int
 	all        bool     // list every compared node
 	searches   []search // of this pass, if all is set
-	delay      reason   // why the latest search that has to wait does so
+	delay      reason   // for Explain: what the last blocked search waits for
 	classes    []candidate
 }
 

@@ -33,7 +33,8 @@ func DefaultPolicy() Policy {
 	return p
 }
 
-// EnsureDefaults fills in fields that are not set. A keyspace's placement inherits from Default, except for the constraints.
+// EnsureDefaults fills in fields that are not set. A keyspace's placement inherits Replicas and FailedAfter from Default. In a cluster
+// it inherits the constraints too: meta/scheduler.Policies copies them.
 func (p *Policy) EnsureDefaults() {
 	orElse(&p.Default.Replicas, defaultReplicas)
 	orElse(&p.Default.FailedAfter, defaultFailedAfter)

@@ -1,8 +1,8 @@
 // Package change moves a range's replicas towards a goal, one legal step at a time.
 //
-// Next derives the next step from the stored descriptor, the leader's observations and the goal. There is no plan that could be lost:
-// the next leader, on whatever node, derives the same step. A lost step is derived again, and a repeated one is refused because the
-// generation has changed.
+// Next derives the next step from the stored descriptor, the leader's observations and the goal. No list of steps is kept: a lost
+// step is derived again, and a repeated one is refused because the generation has changed. The goal is only in the leader's memory
+// (Assignment). A new leader gets one from the scheduler, and continues from the descriptor.
 //
 // Order: leave a joint configuration; remove unwanted learners; add missing replicas one by one, each as a learner that becomes a voter after
 // it has caught up, in a swap if a voter has to go; remove the remaining unwanted voters; transfer leadership. Leadership moves before the

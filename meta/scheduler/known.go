@@ -50,7 +50,7 @@ type node struct {
 	slow        base.Instant // since when it has been slow; Never if it is not
 	overloaded  base.Instant // since when its load has been too high; 0 if it is not
 	nextReport  base.Instant // when to ask it for a report again
-	version     uint64       // of its last report
+	version     uint64       // of its last report; 0 requests a full one
 	incarnation uint64
 	silent      int // unanswered requests in a row
 	leads       map[base.RangeID]struct{}
@@ -222,7 +222,7 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 		Weight: weight(n.record.DiskBytes, s.medianCapacity.disk), LeadWeight: weight(uint64(n.record.Cpus), s.medianCapacity.cpus),
 		DiskBytes: int64(cmp.Or(load.GetDiskBytes(), n.record.DiskBytes)), DiskUsed: int64(load.GetDiskUsed()),
 	}
-	v.LeadWeight = min(v.LeadWeight, 2*v.Weight)
+	v.LeadWeight = min(v.LeadWeight, 2*v.Weight) // a node can lead only what it holds
 	switch {
 	case v.Overloaded == "":
 		n.overloaded = 0

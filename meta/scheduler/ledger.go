@@ -406,7 +406,7 @@ func (s *Scheduler) OnAssigned(id base.RangeID, seq uint64, by base.NodeID, m *r
 		}
 		e.doing, e.waiting, e.leaderDone, e.sent, e.size = m.Doing, m.Waiting, m.Done, m.BytesSent, m.BytesTotal
 	case achieved(s.ranges[id].desc, &e.decision) && (e.decision.Leader == 0 || e.decision.Leader == by):
-		e.leaderDone = true // by a former leader; this one has not heard of it
+		e.leaderDone = true // refused, but a former leader has already done the work
 	case m.GetDescriptor_().GetGeneration() > uint64(e.decision.Generation):
 		// No leader can follow it any more. The next pass decides anew.
 		s.end(e, Abandoned, fmt.Sprintf("%s: %s", by, m.Refused))

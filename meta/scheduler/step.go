@@ -109,8 +109,8 @@ type blockedGoal struct {
 	reported bool // as an event
 }
 
-// reportBlocked adds an event when a goal has been blocked for long or because many nodes fail, and another when it is no longer blocked. Waiting for a
-// turn is no event.
+// reportBlocked adds an event when a goal has been blocked for long or because many nodes fail, and another when it is no longer blocked. A wait
+// shorter than heldAfter is no event.
 func (s *Scheduler) reportBlocked() {
 	blocked := make(map[allocator.Goal]blockedGoal)
 	for _, w := range s.withheld {
