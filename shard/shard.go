@@ -191,7 +191,7 @@ type Storage interface {
 	// Drop deletes the copy, if there is one, and its accepted epoch: a group that is created again starts with low epochs. Cairn calls it only when the shard's
 	// members do not include the copy any more.
 	Drop(ctx context.Context, id ID) error
-	// Status returns the state of the given copies, or of all. It leaves out copies that do not exist.
+	// Status returns the state of the given copies, or of all. It leaves out a copy that does not exist, or reports it as Missing.
 	Status(ctx context.Context, ids ...ID) ([]Status, error)
 }
 

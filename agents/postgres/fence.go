@@ -95,6 +95,7 @@ func (in *instance) held(ctx context.Context) (shard.Held, error) {
 		if held, ok, err := in.foreignPrimary(ctx); ok || err != nil {
 			return held, err
 		}
+		// An empty copy has everything up to the zero position, so it may become the first leader and run initdb, unless there is data to adopt.
 		return shard.Held{Missing: st.Phase == absent, CannotCreate: in.adopts, Whole: st.Phase == empty && !in.adopts}, nil
 	case lost:
 		return shard.Held{}, errors.New("the copy has lost its data, and has not reached a leader since")

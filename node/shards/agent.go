@@ -96,7 +96,7 @@ func (a *agent) run(s *Shards) {
 // attach waits until the agent answers, and checks that it is compatible.
 func (a *agent) attach(s *Shards) (*session, error) {
 	for state := a.conn.GetState(); state != connectivity.Ready && s.ctx.Err() == nil; state = a.conn.GetState() {
-		a.conn.Connect() // before the call, whose duration is the tolerance for the agent's clock
+		a.conn.Connect() // connect first: the shorter Attach takes, the stricter the check of the agent's clock below
 		a.conn.WaitForStateChange(s.ctx, state)
 	}
 	sent := uint64(store.Now())
@@ -184,7 +184,7 @@ func (a *agent) renew(ctx context.Context, s *Shards) error {
 func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (stopping bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, lending.Timeout)
 	defer cancel()
-	// The store's clock may differ from the machine's. A pause between the two readings only shortens the loan.
+	// Convert the deadline from the store's clock (s.store.Now) to CLOCK_BOOTTIME (store.Now). A pause between the two readings only shortens the loan.
 	req.Until = uint64(max(0, store.Now()+base.Instant(req.Until)-s.store.Now()))
 	resp, err := a.client.Lend(ctx, req)
 	if deadline, _ := ctx.Deadline(); err != nil && time.Until(deadline) <= 0 {
