@@ -234,6 +234,29 @@ func TestCancelledCommitStaysInvisible(t *testing.T) {
 	c.awaitRows("prepared,waits")
 }
 
+// A refusal promises that nothing was committed.
+func TestCommitPreparedIsNotRefusedAfterItsEffect(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.parameters["max_prepared_transactions"] = 1 })
+	p := c.primary()
+	p.exec("begin", "insert into t values ('prepared')", "prepare transaction 'p'")
+	p.stallReplication()
+	done := make(chan error, 1)
+	go func() { _, err := p.query("commit prepared 'p'"); done <- err }()
+	p.awaitValue("select count(*) from pg_stat_activity where wait_event = 'SyncRep'", "1")
+	for _, m := range c.machines { // the lease ends, and no other copy is promoted
+		m.signal("cairn-postgres\x00run", syscall.SIGSTOP)
+		c.must(m.cairn.Process.Signal(syscall.SIGSTOP))
+	}
+	c.await("the end of the lease", func() error {
+		_, err := p.query("select 1")
+		return contains(fmt.Sprint(err), "57P03")
+	})
+	p.signal("walsender", syscall.SIGCONT)
+	if err := <-done; err != nil {
+		t.Errorf("the standbys have the commit, but the client got %v", err)
+	}
+}
+
 func TestHungPrimaryIsReplaced(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.config["unresponsive_after"] = "4s" })
 	old := c.primary()

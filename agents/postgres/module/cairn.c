@@ -128,7 +128,8 @@ on_transaction(XactEvent event, void *arg)
 	{
 		case XACT_EVENT_PRE_COMMIT:
 		case XACT_EVENT_PRE_PREPARE:
-			check();
+			if (!committing) /* COMMIT PREPARED has taken effect already, and must not be refused */
+				check();
 			if (fenced() && (event == XACT_EVENT_PRE_PREPARE || TransactionIdIsValid(GetTopTransactionIdIfAny())))
 				postpone_signals(true);
 			break;
