@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -43,25 +44,29 @@ func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Log
 		return nil, err
 	}
 	defer tails.Close()
+	if slices.Contains(plan.LostNodes, id.NodeId) {
+		return nil, fmt.Errorf("%s is the store of %s, which the plan declares lost: start this node with an empty store", dir, base.NodeID(id.NodeId))
+	}
+	// Check all steps first: a plan is outdated if a lost node has returned, and then the store must not reject that node.
+	if out, err := applySteps(eng, tails, id, plan, true); err != nil || dryRun {
+		return out, err
+	}
+	if err := store.DeclareLost(eng, plan.LostNodes); err != nil {
+		return nil, err
+	}
+	return applySteps(eng, tails, id, plan, false)
+}
+
+func applySteps(eng engine.Engine, tails *store.Tails, id *metapb.StoreIdentity, plan *recoverypb.Plan, dryRun bool) (*RecoveryApplied, error) {
 	out := &RecoveryApplied{Node: base.NodeID(id.NodeId)}
-	for _, n := range plan.LostNodes {
-		if n == id.NodeId {
-			return nil, fmt.Errorf("%s is the store of %s, which the plan declares lost: start this node with an empty store", dir, out.Node)
-		}
-	}
-	if !dryRun {
-		if err := store.DeclareLost(eng, plan.LostNodes); err != nil {
-			return nil, err
-		}
-	}
 	for _, step := range plan.Steps {
 		if step.NodeId != id.NodeId {
 			continue
 		}
 		also := raiseCounters
-		if d := step.Descriptor_; base.RangeID(d.RangeId) != base.RangeSys {
+		if base.RangeID(step.Descriptor_.RangeId) != base.RangeSys {
 			also = func(b engine.Batch) error {
-				return skipRevisions(b, d, time.Now().UnixMicro()-id.ClusterCreatedUnixMicros)
+				return skipRevisions(b, step, time.Now().UnixMicro()-id.ClusterCreatedUnixMicros)
 			}
 		}
 		changed, err := store.Recover(eng, tails, step, also, dryRun)
@@ -79,7 +84,8 @@ func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Log
 
 // skipRevisions advances the revision of a clients' range above any that the lost replicas may have reached, and marks all history as
 // compacted. So no revision that a client has seen gets a second meaning, and a watch from before is told to read everything again.
-func skipRevisions(b engine.Batch, d *metapb.RangeDescriptor, nowMicros int64) error {
+func skipRevisions(b engine.Batch, step *recoverypb.Step, nowMicros int64) error {
+	d := step.Descriptor_
 	ks := base.KeyspaceID(d.KeyspaceId)
 	if ks != base.KeyspaceDefault && ks.Number() < base.FirstFreeID {
 		return nil
@@ -90,7 +96,8 @@ func skipRevisions(b engine.Batch, d *metapb.RangeDescriptor, nowMicros int64) e
 	}
 	c := view.Counters
 	c.Revision += desc.RecoveryStep
-	if ks.Splits() || desc.Converted(d) { // revisions are times there
+	// In a sharded keyspace, revisions are times. If no replica is left to tell, assume that there was at most one write per microsecond.
+	if ks.Splits() || desc.Converted(d) || step.Source == nil {
 		c.Revision = max(c.Revision, base.Revision(nowMicros))
 	}
 	c.Compacted = c.Revision

@@ -1,6 +1,7 @@
 package maintenance
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -14,10 +15,14 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
 
+	"github.com/cairndb/cairn/api/archivepb"
+	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/keys"
@@ -26,6 +31,7 @@ import (
 	"github.com/cairndb/cairn/meta/recovery"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/raftgroup"
 )
 
 const sharded base.KeyspaceID = 107
@@ -185,9 +191,14 @@ func TestApplyRefusesRangeThatWasWrittenTo(t *testing.T) {
 	} {
 		stale := proto.CloneOf(plan)
 		older(stale.Steps[1].Source)
-		if _, err := ApplyRecovery(dir, stale, true, log); !errors.As(err, new(*base.Refused)) {
+		if _, err := ApplyRecovery(dir, stale, false, log); !errors.As(err, new(*base.Refused)) {
 			t.Errorf("plan made at term %d, index %d: got %v, want a refusal", stale.Steps[1].Source.LastTerm, stale.Steps[1].Source.LastIndex, err)
 		}
+	}
+	w, err := store.OpenWitness(openStore(t, dir))
+	must(t, err)
+	if err := w.Admit(2, &metapb.Lineage{Count: 1, Ids: []uint64{7}}); err != nil {
+		t.Errorf("after the refusal, n2 is not admitted: %v", err)
 	}
 }
 
@@ -226,13 +237,88 @@ func TestApplyCreatesNoStore(t *testing.T) {
 // An empty range replaces one of which no replica survived.
 func TestApplyCreatesEmptyRange(t *testing.T) {
 	dir := stoppedStore(t)
-	lost := store.FirstDescriptor(102, 108, 2)
+	lost := store.FirstDescriptor(base.RangeDefault, base.KeyspaceDefault, 2)
 	next, err := desc.Recover(lost, 1, nil)
 	must(t, err)
 	plan := &recoverypb.Plan{ClusterId: 7, Steps: []*recoverypb.Step{{NodeId: 1, Descriptor_: next}}}
 	got, err := ApplyRecovery(dir, plan, false, slog.New(slog.DiscardHandler))
 	must(t, err)
-	if now := recoveredText(t, dir, 102); got.Done != 1 || !strings.HasPrefix(now, desc.Format(next)) {
+	if now := recoveredText(t, dir, base.RangeDefault); got.Done != 1 || !strings.HasPrefix(now, desc.Format(next)) {
 		t.Errorf("got %+v and %s, want 1 step done and %s", *got, now, desc.Format(next))
+	}
+	v, err := apply.ReadView(openStore(t, dir), base.RangeDefault)
+	if err != nil || v.Counters.Compacted < 1e9 {
+		t.Errorf("got %+v, %v; want a revision above any that the lost replicas had", v.Counters, err)
+	}
+}
+
+// appendUnapplied appends commands to the log of r100, as after a power failure that has lost their effects. Command i has the time i+1.
+func appendUnapplied(t *testing.T, dir string, commands ...*kvpb.Command) {
+	t.Helper()
+	eng, _, err := OpenStopped(dir, false, slog.New(slog.DiscardHandler))
+	must(t, err)
+	b := eng.NewBatch()
+	for i, cmd := range commands {
+		cmd.NowMicros = int64(i + 1)
+		e := &raftpb.Entry{
+			Index: new(uint64(apply.InitialIndex + 1 + i)), Term: new(uint64(apply.InitialTerm)),
+			Data: raftgroup.EncodeProposal(raftgroup.ProposalID{Node: 2, Seq: uint64(i + 1)}, marshal(t, cmd)),
+		}
+		must(t, b.Set(keys.RaftLogEntry(100, e.GetIndex()), marshal(t, e)))
+	}
+	wait, err := b.CommitSync()
+	must(t, err)
+	must(t, wait())
+	b.Close()
+	must(t, eng.Close())
+}
+
+func marshal(t *testing.T, m proto.Message) []byte {
+	raw, err := proto.Marshal(m)
+	must(t, err)
+	return raw
+}
+
+// putAfter returns a command that puts a key if another one has the given revision.
+func putAfter(t *testing.T, key, other string, revision int64) *kvpb.Command {
+	return &kvpb.Command{Body: &kvpb.Command_Txn{Txn: marshal(t, &pb.TxnRequest{
+		Compare: []*pb.Compare{{Key: []byte(other), Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}}},
+		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key)}}}},
+	})}}
+}
+
+// Writes in the log must get the revisions that clients were told, or later comparisons with these revisions fail.
+func TestRecoveryAppliesTheLogBeforeItSkipsRevisions(t *testing.T) {
+	dir := stoppedStore(t)
+	survey := surveyed(t, dir)
+	split, err := apply.Split(survey.Replicas[1].Descriptor_, []byte("k"), 101)
+	must(t, err)
+	appendUnapplied(t, dir, putAfter(t, "b", "a", 9), putAfter(t, "c", "b", 21), split, putAfter(t, "d", "c", 22))
+	plan, err := recovery.Plan([]*recoverypb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
+	must(t, err)
+	_, err = ApplyRecovery(dir, plan, false, slog.New(slog.DiscardHandler))
+	must(t, err)
+	want := `r100 ks107 [-∞, +∞) gen 1000005: 1000004@n1 next 1000005, lease holds ["a" "m"], keys a b c d m`
+	if now := recoveredText(t, dir, 100); now != want {
+		t.Errorf("got\n%s, want all writes, and no split:\n%s", now, want)
+	}
+}
+
+func TestSnapshotOfOneStoreReportsOnlyWritesThatItHas(t *testing.T) {
+	dir := stoppedStore(t)
+	appendUnapplied(t, dir, putAfter(t, "b", "a", 9))
+	eng := openStore(t, dir)
+	b := eng.NewBatch()
+	must(t, b.Delete(keys.RaftReplicaID(base.RangeSys))) // without sys, the keyspace needs no record
+	must(t, b.CommitNoSync())
+	var file bytes.Buffer
+	must(t, SaveHeld(t.Context(), eng, nil, &archivepb.Beginning{OnlyNode: 1}, &file))
+	var saved []*archivepb.ReplicaCopy
+	_, err := archive.Read(&file, &archive.Visitor{Keyspace: func(k *archivepb.Keyspace) error {
+		saved = append(saved, k.Replicas...)
+		return nil
+	}})
+	if err != nil || len(saved) != 1 || saved[0].LastWriteUnixMicros != 0 {
+		t.Errorf("got %v, %v; want one replica without a last write, because that is only in the log", saved, err)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"syscall"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -89,7 +90,17 @@ func Restore(cfg RestoreConfig) (*Restored, error) {
 	if err := os.MkdirAll(filepath.Dir(work), 0o755); err != nil {
 		return nil, err
 	}
-	if err := os.Mkdir(work, 0o755); errors.Is(err, fs.ErrExist) {
+	mode := fs.FileMode(0o755)
+	if empty, err := os.Stat(cfg.Dir); err == nil { // the finished store takes its place
+		mode = empty.Mode().Perm()
+		if err := syscall.Rmdir(cfg.Dir); err != nil {
+			return nil, &base.Refused{
+				For: base.RefusedState, Reason: fmt.Sprintf("cannot replace %s, which may be a mount point or a link: %v", cfg.Dir, err),
+				Instead: "restore into a new directory, such as " + filepath.Join(cfg.Dir, "store"),
+			}
+		}
+	}
+	if err := os.Mkdir(work, mode); errors.Is(err, fs.ErrExist) {
 		return nil, &base.Refused{For: base.RefusedState, Reason: work + " already exists, because a restore is running or was interrupted", Instead: "if none is running, delete it"}
 	} else if err != nil {
 		return nil, err
@@ -114,7 +125,7 @@ func checkAbsent(dir string) error {
 	return err
 }
 
-// PlaceSnapshot renames a finished file or directory to its final path, durably. It may replace a file or an empty directory.
+// PlaceSnapshot renames a finished file or directory to its final path, durably. It may replace a file.
 func PlaceSnapshot(work, path string) error {
 	if err := os.Rename(work, filepath.Clean(path)); err != nil {
 		return err

@@ -132,6 +132,16 @@ x at 4000000
 }
 
 // Revisions continue above those that clients may have seen. The revisions between are marked as compacted.
+func TestRestoreIntoEmptyDirectory(t *testing.T) {
+	dir := filepath.Join(t.TempDir(), "store")
+	must(t, os.Mkdir(dir, 0o700))
+	_, err := Restore(RestoreConfig{File: writeSnapshot(t), Dir: dir})
+	must(t, err)
+	if info, err := os.Stat(dir); err != nil || info.Mode().Perm() != 0o700 {
+		t.Errorf("got %v, %v; want a directory that has kept its mode", info, err)
+	}
+}
+
 func TestRestoreBumpsRevisions(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "store")
 	_, err := Restore(RestoreConfig{File: writeSnapshot(t), Dir: dir, BumpRevision: 1000, MarkCompacted: true, UnixMicros: func() int64 { return 9_001_000 }})

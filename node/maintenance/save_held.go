@@ -34,7 +34,13 @@ func SaveHeld(ctx context.Context, r engine.Reader, tails *store.Tails, b *archi
 		return err
 	}
 	for _, k := range spaces {
-		if err := saveHeld(ctx, r, k, held.Replicas(base.KeyspaceID(k.KeyspaceId)), out); err != nil {
+		replicas := held.Replicas(base.KeyspaceID(k.KeyspaceId))
+		for _, rep := range replicas { // the file lacks the writes that are only in the log
+			if rep.LastWriteUnixMicros, err = store.LastAppliedWrite(r, tails, rep, b.ClusterCreatedUnixMicros); err != nil {
+				return err
+			}
+		}
+		if err := saveHeld(ctx, r, k, replicas, out); err != nil {
 			return fmt.Errorf("keyspace %s: %w", k.Name, err)
 		}
 	}

@@ -1,6 +1,8 @@
 package store
 
 import (
+	"errors"
+	"math"
 	"slices"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -10,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
@@ -59,6 +62,17 @@ func (s *logStore) describe(held *raftgroup.Loaded, createdMicros int64) (*recov
 	return out, s.describeTail(out, held.Truncated.Index, createdMicros)
 }
 
+// LastAppliedWrite is like the replica's LastWriteUnixMicros, but leaves out the entries that were not applied.
+func LastAppliedWrite(r engine.Reader, tails *Tails, replica *recoverypb.Replica, createdMicros int64) (unixMicros int64, err error) {
+	truncated, err := readTruncated(r, base.RangeID(replica.Descriptor_.RangeId))
+	if err != nil {
+		return 0, err
+	}
+	applied := &recoverypb.Replica{Descriptor_: replica.Descriptor_, LastIndex: min(replica.AppliedIndex, replica.LastIndex)}
+	err = (&logStore{eng: r, tails: tails}).describeTail(applied, truncated.Index, createdMicros)
+	return applied.LastWriteUnixMicros, err
+}
+
 // describeTail sets the term of the last entry, and the time at which the newest command was proposed.
 func (s *logStore) describeTail(out *recoverypb.Replica, truncated uint64, createdMicros int64) error {
 	for i := out.LastIndex; i > truncated && i+lastWriteEntries > out.LastIndex; i-- {
@@ -86,13 +100,11 @@ func (s *logStore) describeTail(out *recoverypb.Replica, truncated uint64, creat
 const recoveryTerms = 1000
 
 // Recover atomically carries out one step of a recovery plan in a store that no process is running. It returns false if the step was done before.
-// Entries after the applied index stay: the new leader commits them, but rejects changes of the previous descriptor. also may add writes to the
-// batch. A dry run writes nothing.
+// It applies the rest of the log, as a new leader would, before also may add writes to the batch. A dry run writes nothing.
 func Recover(eng engine.Engine, tails *Tails, step *recoverypb.Step, also func(engine.Batch) error, dryRun bool) (changed bool, err error) {
 	next := step.Descriptor_
-	id, replica := base.RangeID(next.RangeId), base.ReplicaID(next.Replicas[0].ReplicaId)
 	logs := &logStore{eng: eng, tails: tails}
-	held, err := logs.Load(id)
+	held, err := logs.Load(base.RangeID(next.RangeId))
 	if err != nil || held.Descriptor.GetRecovery() >= next.Recovery {
 		return false, err
 	}
@@ -104,7 +116,7 @@ func Recover(eng engine.Engine, tails *Tails, step *recoverypb.Step, also func(e
 	if step.Source == nil {
 		err = createEmpty(b, step)
 	} else {
-		err = recoverReplica(b, step, replica, held.HardState)
+		err = logs.recoverReplica(eng, b, step, &held)
 	}
 	if err == nil && also != nil {
 		err = also(b)
@@ -157,16 +169,52 @@ func (s *logStore) checkUnchanged(step *recoverypb.Step, held *raftgroup.Loaded,
 	return nil
 }
 
-func recoverReplica(b engine.Batch, step *recoverypb.Step, replica base.ReplicaID, hard *raftpb.HardState) error {
-	if err := apply.Recover(b, step.Descriptor_); err != nil {
+// recoverReplica replaces the descriptor just before the first entry that would change it. So earlier entries have the effect that clients were told,
+// and the changes are rejected as outdated: the plan does not know them.
+func (s *logStore) recoverReplica(eng engine.Engine, b engine.Batch, step *recoverypb.Step, held *raftgroup.Loaded) error {
+	next := step.Descriptor_
+	id := base.RangeID(next.RangeId)
+	entries, err := s.readEntries(id, held.Applied+1, held.LastIndex+1, math.MaxUint64, 0, nil)
+	if err != nil {
 		return err
 	}
+	trial := eng.NewIndexedBatch()
+	defer trial.Close()
+	n, _ := applyEntries(trial, id, entries) // a merge may fail without the other range; a corrupt entry fails again below
+	if _, err := applyEntries(b, id, entries[:n]); err != nil {
+		return err
+	}
+	if err := apply.Recover(b, next); err != nil {
+		return err
+	}
+	for rest := entries[n:]; len(rest) > 0; rest = rest[min(n+1, len(rest)):] { // some changes, such as a shard's new leader, name no generation
+		if n, err = applyEntries(b, id, rest); err != nil {
+			return err
+		}
+	}
 	a := appender{hard: map[base.RangeID]termVote{}}
-	_, err := a.writeOne(b, &raftgroup.Append{
-		Range: base.RangeID(step.Descriptor_.RangeId), ReplicaID: replica,
-		HardState: &raftpb.HardState{Term: new(hard.GetTerm() + recoveryTerms), Vote: new(uint64(0)), Commit: new(hard.GetCommit())},
+	_, err = a.writeOne(b, &raftgroup.Append{
+		Range: id, ReplicaID: base.ReplicaID(next.Replicas[0].ReplicaId),
+		HardState: &raftpb.HardState{Term: new(held.HardState.GetTerm() + recoveryTerms), Vote: new(uint64(0)), Commit: new(held.HardState.GetCommit())},
 	})
 	return err
+}
+
+// applyEntries applies entries to a replica in an indexed batch. It stops after one that changes the descriptor, and returns the number before that one.
+func applyEntries(b engine.Batch, id base.RangeID, entries []*raftpb.Entry) (n int, err error) {
+	r, err := apply.Load(b, id)
+	if err != nil {
+		return 0, err
+	}
+	data := eval.NewApplier(b)
+	defer func() { err = errors.Join(err, data.Close()) }()
+	var result apply.Result
+	for n = range entries {
+		if err := r.Apply(data, entries[n:n+1], 0, &result); err != nil || result.Applied.Descriptor != nil {
+			return n, err
+		}
+	}
+	return len(entries), nil
 }
 
 // createEmpty creates a replica for a range that has no surviving one. It may replace an uninitialized replica.
