@@ -35,8 +35,9 @@ func NewAuthority(cluster uint64, number uint32, now time.Time) (*Authority, err
 		return nil, err
 	}
 	template := &x509.Certificate{
-		Subject:   pkix.Name{CommonName: fmt.Sprintf("Cairn cluster %x CA %d", cluster, number)},
-		NotBefore: now.Add(-backdate), NotAfter: now.Add(AuthorityLifetime),
+		Subject: pkix.Name{CommonName: fmt.Sprintf("Cairn cluster %x CA %d", cluster, number)},
+		// It is valid from the start: if the clock is ahead, leaves are renewed once it is corrected, but a CA is not.
+		NotBefore: time.Unix(0, 0), NotAfter: now.Add(AuthorityLifetime),
 		KeyUsage: x509.KeyUsageCertSign, IsCA: true, BasicConstraintsValid: true,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)

@@ -142,7 +142,7 @@ func TestClientCertificates(t *testing.T) {
 	n.set(func(v *view) {
 		v.state.Trust.Revoked = map[string]int64{pki.Serial(must(x509.ParseCertificate(revoked.Certificate[0]))): 0}
 	})
-	next := newCA(2)
+	next, early := newCA(2), must(pki.NewAuthority(testCluster, 2, now.Add(8*time.Hour)))
 	for _, c := range []struct {
 		name        string
 		certificate tls.Certificate
@@ -152,6 +152,7 @@ func TestClientCertificates(t *testing.T) {
 		{"none", tls.Certificate{}, "anonymous"},
 		{"issued by a clock that is ahead", issue(ca, user(now.Add(30*time.Minute))), "user app"},
 		{"of the next CA", issue(next, user(now), must(ca.CrossSign(next))), "user app"},
+		{"of a CA made by a clock that was ahead", issue(early, user(now), must(ca.CrossSign(early))), "user app"},
 		{"expired", issue(ca, user(now.Add(-2*time.Hour))), "expired"},
 		{"not valid yet", issue(ca, user(now.Add(3*time.Hour))), "not yet valid"},
 		{"of another CA with the same name", issue(foreign, user(now)), "unknown authority"},
