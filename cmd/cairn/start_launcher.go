@@ -35,7 +35,7 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 		if err != nil {
 			return err
 		}
-		code, err := runChild(ctx, binaryPath(binaries, l.Binary), store, l.Former != "")
+		code, err := runChild(ctx, binaryPath(binaries, l.Binary), store, l)
 		after, _ := readLaunch(store)
 		switch {
 		case ctx.Err() == nil && code == exitRestart:
@@ -51,8 +51,9 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 				return fmt.Errorf("cannot write %s", launchFile(store))
 			}
 		case code == exitPermanent && !returned && after.Failure != "" && after.Target != "" && after.Target != after.Binary:
-			log.Error("the former binary cannot run, probably because the upgrade was finalized; returning to the new one", "version", after.Target)
-			if returned, after.Binary, after.Failure = true, after.Target, ""; after.write(store) != nil {
+			// The cause may be another one, such as wrong permissions, so this is a trial too.
+			log.Error("the former binary cannot run; trying the new one again, in case the upgrade was finalized", "version", after.Target)
+			if returned, after.Binary, after.Former, after.Failure = true, after.Target, after.Binary, ""; after.write(store) != nil {
 				return fmt.Errorf("cannot write %s", launchFile(store))
 			}
 		case err != nil:
@@ -64,7 +65,7 @@ func runLauncher(ctx context.Context, store, binaries string, log *slog.Logger) 
 }
 
 // runChild runs a binary with this process's arguments until it ends. When ctx ends, it asks the child to stop.
-func runChild(ctx context.Context, path, store string, onTrial bool) (code int, err error) {
+func runChild(ctx context.Context, path, store string, started launch) (code int, err error) {
 	cmd := exec.Command(path, os.Args[1:]...)
 	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), launchedEnv+"="+version), os.Stdout, os.Stderr
 	// In its own group, the child gets a terminal's Ctrl-C only once. It must not outlive a launcher that is killed.
@@ -76,10 +77,15 @@ func runChild(ctx context.Context, path, store string, onTrial bool) (code int, 
 	}
 	defer context.AfterFunc(ctx, func() { _ = cmd.Process.Signal(syscall.SIGTERM) })()
 	defer time.AfterFunc(trialTimeout, func() {
-		if l, _ := readLaunch(store); onTrial && l.Former != "" {
+		if now, _ := readLaunch(store); stillOnTrial(started, now) {
 			_ = cmd.Process.Kill()
 		}
 	}).Stop()
 	err = cmd.Wait()
 	return cmd.ProcessState.ExitCode(), err
+}
+
+// stillOnTrial reports whether a child has not ended the trial with which it started. After a rollback, the trial is that of the next child.
+func stillOnTrial(started, now launch) bool {
+	return started.Former != "" && now.Former != "" && now.Binary == started.Binary
 }
