@@ -50,7 +50,8 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 		return
 	}
 	v, err := d.fetch(t)
-	if err == nil {
+	fetched := err == nil
+	if fetched {
 		err = d.configure(t.Name, v, t.OpId != 0)
 	}
 	if err == nil {
@@ -65,8 +66,11 @@ func (d *Delivery) apply(t *metapb.DocumentTarget) {
 		return
 	}
 	refused, reason := !errors.Is(err, shard.ErrBusy), clip(err.Error())
-	if refused && (t.OpId != 0 || d.current(t.Name).Number > 0) {
-		if err := d.configure(t.Name, d.fallback(t.Name), false); err != nil {
+	previous, running := d.fallback(t.Name), d.current(t.Name).Number > 0
+	// After a start, the copies lead even if the target fails, so the receivers get the stored version. Not if one is only busy: the others have the target.
+	useStored := !running && previous.Number > 0 && previous.Number != t.Version && (refused || !fetched) && d.ctx.Err() == nil
+	if useStored || refused && (t.OpId != 0 || running) {
+		if err := d.configure(t.Name, previous, false); err != nil {
 			reason += "; returning to the previous version failed too: " + clip(err.Error())
 		}
 	}

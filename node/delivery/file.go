@@ -18,8 +18,9 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// File is a receiver that keeps a file current: JSON if its name ends in .json, otherwise YAML. It replaces the file atomically, and keeps its mode and owner. A
-// new file is readable only by the node's user, because it may contain secrets. If the first version is rolled back, the file returns to its original state.
+// File is a receiver that keeps a file current: JSON if its name ends in .json, otherwise YAML. It replaces the file atomically, and keeps its mode, and its owner
+// and group if the node may set them. A new file is readable only by the node's user, because it may contain secrets.
+// If the first version is rolled back, the file returns to its original state.
 type File struct {
 	Path string
 	// Reload is a shell command that makes the program read the file, such as "systemctl reload db" or "pkill -HUP db". It runs only if the file has changed. If it
@@ -92,7 +93,9 @@ func replace(path string, content []byte) error {
 	defer func() { _ = tmp.Cleanup() }()
 	if old, err := os.Stat(path); err == nil {
 		owner := old.Sys().(*syscall.Stat_t)
-		_ = tmp.Chown(int(owner.Uid), int(owner.Gid)) // only root may
+		if tmp.Chown(int(owner.Uid), int(owner.Gid)) != nil { // only root may change the owner
+			_ = tmp.Chown(-1, int(owner.Gid)) // only a member of the group may
+		}
 	}
 	if _, err := tmp.Write(content); err != nil {
 		return err
