@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -83,7 +84,10 @@ func restartSuccessors(able []*metapb.Replica, others int, preferred func(node u
 
 // Configure implements shard.Configurable. An agent that is not attached gets the settings when it attaches.
 func (a *agent) Configure(ctx context.Context, c shard.Config) error {
-	a.configuring.Lock()
+	waited := !a.configuring.TryLock() // for reconfigure, which may use up the time of this call
+	if waited {
+		a.configuring.Lock()
+	}
 	defer a.configuring.Unlock()
 	if a.config = agentwire.EncodeConfig(c); a.lacks(agentwire.FeatureConfigure) {
 		return errors.ErrUnsupported
@@ -93,7 +97,7 @@ func (a *agent) Configure(ctx context.Context, c shard.Config) error {
 	switch {
 	case err == nil:
 		return nil
-	case session == nil || session.ctx.Err() != nil || status.Code(err) == codes.Unavailable:
+	case session == nil || session.ctx.Err() != nil || status.Code(err) == codes.Unavailable || waited && status.Code(err) == codes.DeadlineExceeded:
 		return fmt.Errorf("%w: %s", shard.ErrBusy, reasonOf(err))
 	}
 	return errors.New(reasonOf(err))
@@ -104,6 +108,10 @@ func (a *agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 	if a.lacks(agentwire.FeatureConfigure) {
 		return shard.Verification{}, errors.ErrUnsupported
 	}
+	if !a.configuring.TryLock() { // the agent gets one call at a time
+		return shard.Verification{}, errors.New("the storage agent is being configured")
+	}
+	defer a.configuring.Unlock()
 	resp, err := a.client.Verify(ctx, &agentpb.VerifyRequest{Config: agentwire.EncodeConfig(c)})
 	if err != nil {
 		return shard.Verification{}, errors.New(reasonOf(err))
@@ -115,14 +123,44 @@ func (a *agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 func (a *agent) publish(s *Shards, current *session) {
 	a.configuring.Lock()
 	defer a.configuring.Unlock()
-	if a.config != nil && slices.Contains(current.features, agentwire.FeatureConfigure) {
-		ctx, cancel := context.WithTimeout(current.outgoing(current.ctx), reconfigureTimeout)
-		defer cancel()
-		if _, err := a.client.Configure(ctx, &agentpb.ConfigureRequest{Config: a.config}, beforeSession{}); err != nil {
-			s.cfg.Logger.Warn("cannot configure the storage agent again", "group", a.group.Name, "version", a.config.Version)
+	if config := a.config; config != nil && slices.Contains(current.features, agentwire.FeatureConfigure) {
+		retry, err := a.reconfigure(current)
+		if err != nil { // its text may contain secrets
+			s.cfg.Logger.Warn("cannot configure the storage agent again", "group", a.group.Name, "version", config.Version, "retry", retry)
+		}
+		if retry { // in the background, because a database may be busy until its copies have roles
+			s.wg.Go(func() { a.retryConfigure(s, current, config) })
 		}
 	}
 	a.session.Store(current)
+}
+
+// reconfigure repeats the last call of Configure in a session. The caller holds a.configuring.
+func (a *agent) reconfigure(current *session) (retry bool, err error) {
+	ctx, cancel := context.WithTimeout(current.outgoing(current.ctx), reconfigureTimeout)
+	defer cancel()
+	_, err = a.client.Configure(ctx, &agentpb.ConfigureRequest{Config: a.config}, beforeSession{})
+	return status.Code(err) == codes.Unavailable || status.Code(err) == codes.DeadlineExceeded, err
+}
+
+// retryConfigure repeats config until the agent takes or refuses it, the session ends, or Configure replaces it.
+func (a *agent) retryConfigure(s *Shards, current *session, config *agentpb.Config) {
+	var err error
+	for retry := true; retry; {
+		select {
+		case <-time.After(reconfigureRetry):
+		case <-current.ctx.Done():
+			return
+		}
+		a.configuring.Lock()
+		if retry, err = false, nil; a.config == config {
+			retry, err = a.reconfigure(current)
+		}
+		a.configuring.Unlock()
+	}
+	if err != nil && current.ctx.Err() == nil {
+		s.cfg.Logger.Warn("cannot configure the storage agent again", "group", a.group.Name, "version", config.Version, "retry", false)
+	}
 }
 
 // beforeSession marks a call that names its session itself.

@@ -1,10 +1,22 @@
 package shards
 
 import (
+	"context"
+	"errors"
+	"log/slog"
 	"slices"
 	"testing"
+	"testing/synctest"
+	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/shard"
 )
 
 func TestRestartSuccessors(t *testing.T) {
@@ -22,4 +34,79 @@ func TestRestartSuccessors(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", name, got, c.want)
 		}
 	}
+}
+
+// answer is how long a call of Configure takes, and its result.
+type answer struct {
+	after time.Duration
+	code  codes.Code
+}
+
+// scriptedAgent gives its answers to Configure in order, and repeats the last one.
+type scriptedAgent struct {
+	agentpb.AgentClient
+	answers []answer
+	calls   int
+}
+
+func (a *scriptedAgent) Configure(ctx context.Context, _ *agentpb.ConfigureRequest, _ ...grpc.CallOption) (*agentpb.ConfigureResponse, error) {
+	next := a.answers[min(a.calls, len(a.answers)-1)]
+	a.calls++
+	select {
+	case <-time.After(next.after):
+		return nil, status.Error(next.code, "scripted")
+	case <-ctx.Done():
+		return nil, status.FromContextError(ctx.Err()).Err()
+	}
+}
+
+// attachAgain publishes a session, which lasts an hour, of an agent that had settings. It returns when the node has nothing more to do in it.
+func attachAgain(t *testing.T, client *scriptedAgent, published func(*agent)) {
+	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
+	defer cancel()
+	s := &Shards{cfg: Config{Logger: slog.New(slog.DiscardHandler)}}
+	a := &agent{group: &Group{}, client: client, config: &agentpb.Config{Version: 1}}
+	a.publish(s, &session{ctx: ctx, features: []string{agentwire.FeatureConfigure}})
+	published(a)
+	s.wg.Wait()
+}
+
+func TestAttachedAgentGetsSettingsWhenItIsReady(t *testing.T) {
+	for name, answers := range map[string][]answer{
+		"busy":    {{0, codes.Unavailable}, {0, codes.Unavailable}, {0, codes.OK}},
+		"stuck":   {{time.Minute, codes.OK}, {29 * time.Second, codes.OK}},
+		"refuses": {{0, codes.Unavailable}, {0, codes.Unknown}},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			client := &scriptedAgent{answers: answers}
+			if attachAgain(t, client, func(*agent) {}); client.calls != len(answers) {
+				t.Errorf("%s: got %d calls, want %d", name, client.calls, len(answers))
+			}
+		})
+	}
+}
+
+func TestNewVersionEndsRetriesOfAttachedAgent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client := &scriptedAgent{answers: []answer{{0, codes.Unavailable}}}
+		attachAgain(t, client, func(a *agent) {
+			if err := a.Configure(t.Context(), shard.Config{Version: 2}); !errors.Is(err, shard.ErrBusy) {
+				t.Errorf("got error %v, want ErrBusy", err)
+			}
+		})
+		if client.calls != 2 {
+			t.Errorf("got %d calls, want one for each version", client.calls)
+		}
+	})
+}
+
+func TestRetryOfAttachedAgentDelaysOtherCalls(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		attachAgain(t, &scriptedAgent{answers: []answer{{0, codes.Unavailable}, {20 * time.Second, codes.OK}}}, func(a *agent) {
+			time.Sleep(2 * reconfigureRetry)
+			if _, err := a.Verify(t.Context(), shard.Config{Version: 1}); err == nil {
+				t.Error("Verify during Configure: got no error")
+			}
+		})
+	})
 }

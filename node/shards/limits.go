@@ -40,8 +40,10 @@ const (
 	handOverPoll = 50 * time.Millisecond
 	// handOverSlot is the longest time for which a hand-over delays others. After that it waits for its storage, not for the CPU.
 	handOverSlot = 250 * time.Millisecond
-	// reconfigureTimeout limits giving an agent its settings when it attaches. Its copies wait for that.
-	reconfigureTimeout = 10 * time.Second
+	// reconfigureTimeout limits giving an agent its settings when it attaches. Its copies wait for the first attempt. shard.Configurable allows this long.
+	reconfigureTimeout = 30 * time.Second
+	// reconfigureRetry is the pause before the next attempt, which may reload a server.
+	reconfigureRetry = time.Second
 	// agentMessageBytes limits an answer of an agent. The status of 100,000 copies fits.
 	agentMessageBytes = 64 << 20
 	// statusTimeout limits a question to the storage about its copies, which it should answer from memory.
