@@ -12,6 +12,7 @@ import (
 	"github.com/cairndb/cairn/allocator"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/policy"
@@ -160,16 +161,7 @@ func (c *cluster) checkRelocate(op *metapb.Operation) error {
 
 // lacksQuorum reports whether the range lacks a majority of reachable, caught-up voters, not counting those on the given nodes.
 func (r *rangeState) lacksQuorum(without ...base.NodeID) bool {
-	voters, well := 0, 0
-	for _, p := range r.Replicas {
-		if p.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER || p.Role == metapb.ReplicaRole_REPLICA_ROLE_INCOMING {
-			voters++
-			if id := base.NodeID(p.NodeId); !slices.Contains(r.behind, id) && !slices.Contains(without, id) {
-				well++
-			}
-		}
-	}
-	return well <= voters/2
+	return !desc.HasQuorum(r.RangeDescriptor, func(n base.NodeID) bool { return !slices.Contains(r.behind, n) && !slices.Contains(without, n) })
 }
 
 // mayRemove requires that the node is dead, unless force is set, and that each of its ranges has a quorum without it.

@@ -331,6 +331,15 @@ func TestRemoveNode(t *testing.T) {
 	}
 }
 
+// n1 and n3 are a majority of the old voters, but not of the new ones.
+func TestRemoveNodeKeepsBothQuorumsOfJointRange(t *testing.T) {
+	w := newWorld(t, 4, "r1 ks1 [-∞, +∞) gen 5: 1@n2 next 2", "r2 ks2 [-∞, +∞) gen 5: 1@n2 next 2", "r3 ks3 [-∞, +∞) gen 5: 1@n2 next 2",
+		"r100 ks100 [-∞, +∞) gen 5: 1@n2 2@n1 3@n3(outgoing) 4@n4(incoming) next 5")
+	w.down[3] = true
+	_, err := w.manager(false).ChangeNode(t.Context(), &clusterpb.ChangeNodeRequest{NodeId: 1, Change: clusterpb.NodeChange_NODE_CHANGE_REMOVE, Force: true})
+	expectRefused(t, err, base.RefusedState, "would have no quorum without n1")
+}
+
 func TestForceRemoveLiveNode(t *testing.T) {
 	w := newWorld(t, 4, three...)
 	m := w.manager(false)
