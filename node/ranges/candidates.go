@@ -11,7 +11,7 @@ import (
 )
 
 // candidates implements KeyspacesConfig.Nodes. The planner corrects the first placement later, but that copies a shard a second time.
-func (c *Controller) candidates(ctx context.Context, keyspace string) []base.NodeID {
+func (c *Controller) candidates(ctx context.Context, keyspace string, copies int) []base.NodeID {
 	records, err := systable.Nodes(ctx, c.router)
 	if err != nil {
 		records = c.nodes.Nodes() // may lack nodes that have just joined
@@ -23,21 +23,24 @@ func (c *Controller) candidates(ctx context.Context, keyspace string) []base.Nod
 	slices.SortFunc(records, func(a, b *metapb.NodeRecord) int {
 		return cmp.Or(cmp.Compare(load[base.NodeID(a.NodeId)], load[base.NodeID(b.NodeId)]), cmp.Compare(a.NodeId, b.NodeId))
 	})
-	return firstPlaces(records, keyspace)
+	return firstPlaces(records, keyspace, copies)
 }
 
-// firstPlaces chooses the nodes for the first replicas of a keyspace: those with a storage agent for it, if there are any, and no cordoned ones, if enough
-// others remain. It keeps their order, except that neighbors in the result are in different localities where possible.
-func firstPlaces(nodes []*metapb.NodeRecord, keyspace string) (out []base.NodeID) {
-	omit := func(atLeast int, unwanted func(*metapb.NodeRecord) bool) {
-		if rest := slices.DeleteFunc(slices.Clone(nodes), unwanted); len(rest) >= atLeast {
-			nodes = rest
+// firstPlaces chooses the nodes for the first replicas of a keyspace: those with a storage agent for it, if there are any, and only as many cordoned ones as
+// the copies need. It keeps their order, except that neighbors in the result are in different localities where possible.
+func firstPlaces(nodes []*metapb.NodeRecord, keyspace string, copies int) (out []base.NodeID) {
+	nodes = slices.Clone(nodes)
+	lacksAgent := func(r *metapb.NodeRecord) bool {
+		return !slices.ContainsFunc(r.Agents, func(a *metapb.StorageAgent) bool { return a.Group == keyspace })
+	}
+	if rest := slices.DeleteFunc(slices.Clone(nodes), lacksAgent); len(rest) > 0 {
+		nodes = rest
+	}
+	for i := len(nodes) - 1; i >= 0 && len(nodes) > copies; i-- {
+		if nodes[i].Cordoned || nodes[i].Draining {
+			nodes = slices.Delete(nodes, i, i+1)
 		}
 	}
-	omit(1, func(r *metapb.NodeRecord) bool {
-		return !slices.ContainsFunc(r.Agents, func(a *metapb.StorageAgent) bool { return a.Group == keyspace })
-	})
-	omit(replicas, func(r *metapb.NodeRecord) bool { return r.Cordoned || r.Draining })
 
 	var chosen []*metapb.NodeRecord
 	closeness := func(r *metapb.NodeRecord) (tiers int) {
@@ -46,7 +49,7 @@ func firstPlaces(nodes []*metapb.NodeRecord, keyspace string) (out []base.NodeID
 		}
 		return tiers
 	}
-	for nodes = slices.Clone(nodes); len(nodes) > 0; {
+	for len(nodes) > 0 {
 		next := slices.MinFunc(nodes, func(a, b *metapb.NodeRecord) int { return cmp.Compare(closeness(a), closeness(b)) })
 		nodes = slices.DeleteFunc(nodes, func(r *metapb.NodeRecord) bool { return r == next })
 		chosen, out = append(chosen, next), append(out, base.NodeID(next.NodeId))

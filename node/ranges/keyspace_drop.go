@@ -2,6 +2,8 @@ package ranges
 
 import (
 	"context"
+	"sync"
+	"sync/atomic"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
@@ -31,6 +33,7 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	}
 	ks := base.KeyspaceID(rec.KeyspaceId)
 	gone := map[uint64]bool{}
+	var mayReturn atomic.Bool
 	for {
 		ds, err := m.indexed(ctx, ks)
 		if err != nil {
@@ -44,7 +47,7 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 		for _, d := range ds {
 			gone[d.RangeId] = true
 			all.Go(func() error {
-				m.endReplicas(ctx, d)
+				m.endReplicas(ctx, d, &mayReturn)
 				return m.unpublish(ctx, d)
 			})
 		}
@@ -55,11 +58,17 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	for first := 0; first < rangeCount(rec.KeyspaceRecord); first += createPage {
 		for _, d := range initialRanges(rec.KeyspaceRecord, first) {
 			if !gone[d.RangeId] { // never published, or deleted by an earlier attempt
-				m.endReplicas(ctx, d)
+				m.endReplicas(ctx, d, &mayReturn)
 			}
 		}
 	}
-	if _, err := m.write(ctx, name, rec.revision, nil); err != nil {
+	var t systable.Txn
+	t.At(systable.KeyspaceKey(name), rec.revision)
+	t.Delete(systable.KeyspaceKey(name))
+	if !mayReturn.Load() { // without its policy, a shard that returns would be copied to nodes without a storage agent
+		t.Delete(systable.PolicyKey(ks))
+	}
+	if _, err := t.Commit(ctx, m.cfg.Cluster); err != nil {
 		return len(gone), err
 	}
 	m.cfg.Logger.Info("keyspace dropped", "name", name, "id", ks, "ranges", len(gone))
@@ -88,10 +97,21 @@ func (m *Keyspaces) markDropping(ctx context.Context, name string) (*stored, err
 	}
 }
 
-// endReplicas deletes the replicas of a range on all reachable nodes. The others find out later.
-func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor) {
-	for _, err := range onEachReplica(d, func(n base.NodeID) error { return m.cfg.Cluster.RemoveReplica(ctx, n, d) }) {
+// endReplicas deletes the replicas of a range on all reachable nodes. The others find out later, unless they elect a leader first. It sets mayReturn if they
+// are enough for that.
+func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, mayReturn *atomic.Bool) {
+	var removed sync.Map
+	for _, err := range onEachReplica(d, func(n base.NodeID) error {
+		err := m.cfg.Cluster.RemoveReplica(ctx, n, d)
+		if err == nil {
+			removed.Store(n, true)
+		}
+		return err
+	}) {
 		m.cfg.Logger.Info("cannot remove a replica of a dropped range now; its node removes it later", "range", desc.Format(d), "error", err)
+	}
+	if desc.HasQuorum(d, func(n base.NodeID) bool { _, ok := removed.Load(n); return !ok }) {
+		mayReturn.Store(true)
 	}
 }
 

@@ -35,15 +35,11 @@ func (m *Keyspaces) List(ctx context.Context) ([]*metapb.KeyspaceRecord, error) 
 	return systable.Keyspaces(ctx, m.cfg.Cluster)
 }
 
-// write replaces the record read at revision, or creates one for revision 0. A nil record deletes it. write returns false if the record has changed since.
+// write replaces the record read at revision, or creates one for revision 0. write returns false if the record has changed since.
 func (m *Keyspaces) write(ctx context.Context, name string, revision int64, rec *metapb.KeyspaceRecord) (bool, error) {
 	var t systable.Txn
 	t.At(systable.KeyspaceKey(name), revision)
-	if rec != nil {
-		t.PutMessage(systable.KeyspaceKey(name), rec)
-	} else {
-		t.Delete(systable.KeyspaceKey(name))
-	}
+	t.PutMessage(systable.KeyspaceKey(name), rec)
 	return t.Commit(ctx, m.cfg.Cluster)
 }
 

@@ -45,8 +45,8 @@ type Cluster interface {
 // KeyspacesConfig configures Keyspaces.
 type KeyspacesConfig struct {
 	Cluster Cluster
-	// Nodes returns the nodes that can take a new replica of a keyspace now, preferred ones first.
-	Nodes      func(ctx context.Context, keyspace string) []base.NodeID
+	// Nodes returns the nodes that can take a new replica of a keyspace now, preferred ones first. Each range is to have this number of copies.
+	Nodes      func(ctx context.Context, keyspace string, copies int) []base.NodeID
 	UnixMicros func() int64
 	Logger     *slog.Logger
 }
@@ -159,8 +159,8 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 		case rec == nil:
 		case rec.State == metapb.KeyspaceState_KEYSPACE_STATE_DROPPING:
 			return nil, status.Errorf(codes.FailedPrecondition, "keyspace %s is being dropped: wait for the end, or run cairn keyspace drop %[1]s again", req.Name)
-		case rec.State == metapb.KeyspaceState_KEYSPACE_STATE_CREATING && rec.Single == req.Single && rec.ShardGroup.GetShards() == req.ShardGroup.GetShards():
-			return rec, nil
+		case rec.State == metapb.KeyspaceState_KEYSPACE_STATE_CREATING:
+			return rec, m.checkResume(ctx, rec.KeyspaceRecord, req)
 		default:
 			return nil, status.Errorf(codes.AlreadyExists, "keyspace %s already exists: list keyspaces with cairn keyspace ls", req.Name)
 		}
@@ -183,14 +183,65 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 	}
 }
 
+// checkResume returns an error unless a request has the settings of the keyspace in creation.
+func (m *Keyspaces) checkResume(ctx context.Context, rec *metapb.KeyspaceRecord, req *clusterpb.CreateKeyspaceRequest) error {
+	kv, err := systable.Get(ctx, m.cfg.Cluster, systable.PolicyKey(base.KeyspaceID(rec.KeyspaceId)))
+	if err != nil {
+		return err
+	}
+	p := &metapb.PolicyRecord{}
+	if err := systable.Decode(kv, p); err != nil {
+		return err
+	}
+	if rec.Single == req.Single && proto.Equal(groupSettings(rec.ShardGroup), groupSettings(req.ShardGroup)) && proto.Equal(p.Placement, req.Placement) {
+		return nil
+	}
+	command := "keyspace"
+	if rec.ShardGroup != nil {
+		command = "shard-group"
+	}
+	return status.Errorf(codes.AlreadyExists, "%s is being created with other settings: repeat the first command, or drop it first with cairn %s drop %[1]s", rec.Name, command)
+}
+
+// groupSettings returns the settings of a group with their defaults, or nil for nil.
+func groupSettings(g *metapb.ShardGroup) *metapb.ShardGroup {
+	if g == nil {
+		return nil
+	}
+	return &metapb.ShardGroup{Shards: g.Shards, Acks: max(g.Acks, metapb.ShardAcks_SHARD_ACKS_MAJORITY), Election: max(g.Election, metapb.ShardElection_SHARD_ELECTION_CAIRN)}
+}
+
+// firstNodes returns the nodes for a new keyspace, and the number of replicas that each range starts with. A shard starts with as many as possible, because its
+// first writes reach only those. If the request states a number, a majority of it must be up.
+func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (nodes []base.NodeID, copies int, err error) {
+	want, least := replicas, 1
+	if n := int(req.Placement.GetReplicas()); n > 0 && req.ShardGroup != nil {
+		want, least = n, n/2+1
+	}
+	deadline := time.Now().Add(nodesPatience)
+	for { // this node may have just joined, and not have heard of the others yet
+		if nodes = m.cfg.Nodes(ctx, req.Name, want); len(nodes) >= least {
+			break
+		}
+		if len(nodes) > 0 && time.Now().After(deadline) {
+			return nil, 0, status.Errorf(codes.FailedPrecondition, "%d copies need at least %d active nodes with a storage agent for %s, but only %v can be reached: start the others (see cairn node ls)",
+				want, least, req.Name, nodes)
+		}
+		if err := pause(ctx); err != nil {
+			return nil, 0, err
+		}
+	}
+	if len(nodes) < want && req.ShardGroup == nil {
+		return nodes, 1, nil
+	}
+	return nodes, min(want, len(nodes)), nil
+}
+
 // newRecord returns the record of a new keyspace.
 func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*stored, error) {
-	nodes := m.cfg.Nodes(ctx, req.Name)
-	for len(nodes) == 0 { // this node has just joined, and has not heard of the others yet
-		if err := pause(ctx); err != nil {
-			return nil, err
-		}
-		nodes = m.cfg.Nodes(ctx, req.Name)
+	nodes, want, err := m.firstNodes(ctx, req)
+	if err != nil {
+		return nil, err
 	}
 	number, err := m.allocateIDs(ctx, systable.KeyspaceCounter(), 1)
 	if err != nil {
@@ -204,8 +255,7 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 		id = id.AsSingle()
 	case req.ShardGroup != nil:
 		id, ranges = id.AsManaged(), uint64(req.ShardGroup.Shards)
-		rec.ShardGroup = &metapb.ShardGroup{Shards: req.ShardGroup.Shards, Acks: max(req.ShardGroup.Acks, metapb.ShardAcks_SHARD_ACKS_MAJORITY),
-			Election: max(req.ShardGroup.Election, metapb.ShardElection_SHARD_ELECTION_CAIRN)}
+		rec.ShardGroup = groupSettings(req.ShardGroup)
 		for _, n := range nodes {
 			rec.ShardGroup.Nodes = append(rec.ShardGroup.Nodes, uint64(n))
 		}
@@ -214,13 +264,6 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 	rangeID, err := m.allocateIDs(ctx, systable.RangeCounter(), ranges)
 	if err != nil {
 		return nil, err
-	}
-	want := replicas
-	if n := int(req.Placement.GetReplicas()); n > 0 && req.ShardGroup != nil {
-		want = n
-	}
-	if len(nodes) < want {
-		want = 1
 	}
 	rec.First = &metapb.RangeDescriptor{RangeId: rangeID, KeyspaceId: uint64(id), Generation: 1, NextReplicaId: uint64(want + 1)}
 	for i, n := range nodes[:want] {

@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"testing/synctest"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -46,7 +47,7 @@ func newFakeCluster() *fakeCluster {
 
 // keyspaces returns the Keyspaces of a node that knows this number of nodes.
 func (f *fakeCluster) keyspaces(nodes int) *Keyspaces {
-	return NewKeyspaces(KeyspacesConfig{Cluster: f, UnixMicros: func() int64 { return 7 }, Nodes: func(context.Context, string) (out []base.NodeID) {
+	return NewKeyspaces(KeyspacesConfig{Cluster: f, UnixMicros: func() int64 { return 7 }, Nodes: func(context.Context, string, int) (out []base.NodeID) {
 		for n := range nodes {
 			out = append(out, base.NodeID(n+1))
 		}
@@ -391,6 +392,85 @@ func TestLargeShardGroupIsCreatedInPages(t *testing.T) {
 	for i, r := range all {
 		if d, next := r.Descriptor_, all[(i+1)%shards].Descriptor_; d.RangeId != rec.First.RangeId+uint64(i) || !slices.Equal(d.End, next.Start) {
 			t.Fatalf("shard %d: got %s before %s, want consecutive ids and spans", i, desc.Format(d), desc.Format(next))
+		}
+	}
+}
+
+func TestShardsStartOnAllNodesThatAreUp(t *testing.T) {
+	for _, c := range []struct{ asked, up, want int }{ // want 0: refused
+		{3, 4, 3}, {3, 2, 2}, {3, 1, 0}, {5, 4, 4}, {5, 2, 0}, {1, 1, 1}, {0, 2, 2}, {0, 1, 1},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			rec, err := newFakeCluster().keyspaces(c.up).Create(t.Context(), &clusterpb.CreateKeyspaceRequest{
+				Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: 4}, Placement: &metapb.PlacementPolicy{Replicas: uint32(c.asked)},
+			})
+			if got := len(rec.GetFirst().GetReplicas()); got != c.want || (code(err) == codes.FailedPrecondition) != (c.want == 0) {
+				t.Errorf("%d replicas on %d nodes: got %d copies, error %v; want %d", c.asked, c.up, got, err, c.want)
+			}
+		})
+	}
+}
+
+func TestCreateResumesOnlyWithSameSettings(t *testing.T) {
+	f, ctx := newFakeCluster(), t.Context()
+	req := &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: 2}, Placement: &metapb.PlacementPolicy{Replicas: 3}}
+	_, err := f.keyspaces(3).findOrCreate(ctx, req) // interrupted after this step
+	must(t, err)
+	for name, change := range map[string]func(*clusterpb.CreateKeyspaceRequest){
+		"shards": func(r *clusterpb.CreateKeyspaceRequest) { r.ShardGroup.Shards++ },
+		"acks":   func(r *clusterpb.CreateKeyspaceRequest) { r.ShardGroup.Acks = metapb.ShardAcks_SHARD_ACKS_ASYNC },
+		"election": func(r *clusterpb.CreateKeyspaceRequest) {
+			r.ShardGroup.Election = metapb.ShardElection_SHARD_ELECTION_DATABASE
+		},
+		"placement": func(r *clusterpb.CreateKeyspaceRequest) { r.Placement.Replicas = 1 },
+	} {
+		other := proto.CloneOf(req)
+		change(other)
+		other.DryRun = true // leaves the group in creation
+		if _, err := f.keyspaces(3).Create(ctx, other); code(err) != codes.AlreadyExists || !strings.Contains(err.Error(), "cairn shard-group drop orders") {
+			t.Errorf("other %s: got error %v, want the advice to drop the group", name, err)
+		}
+	}
+	req.ShardGroup.Acks = metapb.ShardAcks_SHARD_ACKS_MAJORITY // the default
+	_, err = f.keyspaces(3).Create(ctx, req)
+	must(t, err)
+}
+
+func TestDropDeletesPolicy(t *testing.T) {
+	f, ctx := newFakeCluster(), t.Context()
+	for _, name := range []string{"orders", "users"} {
+		_, err := f.keyspaces(3).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: name, ShardGroup: &metapb.ShardGroup{Shards: 2}})
+		must(t, err)
+	}
+	_, err := f.keyspaces(3).Drop(ctx, "orders")
+	must(t, err)
+	if policies, err := systable.Policies(ctx, f); err != nil || len(policies) != 1 || policies[0].ShardGroup != "users" {
+		t.Errorf("got policies %v, error %v; want only that of users", policies, err)
+	}
+}
+
+// nodesDown is a cluster in which the nodes from first on do not remove their replicas.
+type nodesDown struct {
+	*fakeCluster
+	first base.NodeID
+}
+
+func (c nodesDown) RemoveReplica(ctx context.Context, node base.NodeID, d *metapb.RangeDescriptor) error {
+	if node >= c.first {
+		return errInterrupted
+	}
+	return c.fakeCluster.RemoveReplica(ctx, node, d)
+}
+
+func TestDropKeepsPolicyOfShardThatMayReturn(t *testing.T) {
+	for first, want := range map[base.NodeID]int{2: 1, 3: 0} {
+		f, ctx := newFakeCluster(), t.Context()
+		_, err := f.keyspaces(3).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: 1}})
+		must(t, err)
+		_, err = NewKeyspaces(KeyspacesConfig{Cluster: nodesDown{f, first}}).Drop(ctx, "orders")
+		must(t, err)
+		if policies, err := systable.Policies(ctx, f); err != nil || len(policies) != want {
+			t.Errorf("%s to n3 are down: got policies %v, error %v; want %d", first, policies, err, want)
 		}
 	}
 }

@@ -58,6 +58,8 @@ const (
 	// createPage is the number of shards that are created together (see nodepb.CreateReplicasRequest). It keeps each call far below base.RequestTimeout, and
 	// limits the concurrent elections.
 	createPage = 1000
+	// nodesPatience is how long the creation of a shard group waits for a majority of its nodes: long enough to connect to nodes that have just started.
+	nodesPatience = 5 * time.Second
 	// dropsAtOnce limits the replicas of a keyspace that a node drops at once. They share syncs.
 	dropsAtOnce = 64
 	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was removed: ten election
