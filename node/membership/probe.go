@@ -32,6 +32,7 @@ func DialerWith(creds credentials.TransportCredentials) Dialer {
 // DialWith is like Dial, with additional options, which may replace the credentials.
 func DialWith(address string, opts ...grpc.DialOption) (*grpc.ClientConn, error) {
 	return grpc.NewClient(address, append([]grpc.DialOption{grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy(),
+		grpc.WithDisableServiceConfig(), // its TXT lookup would wait for DNS even if the name is in /etc/hosts
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxStatusBytes))}, opts...)...)
 }
 
