@@ -9,7 +9,7 @@ type Span struct {
 // All returns the span of the whole keyspace.
 func All() Span { return Span{} }
 
-// Key returns the span of a single key.
+// Key returns the span of a single key. No key is empty, so Key("") contains none.
 func Key(k string) Span { return Span{Start: k, End: k + "\x00"} }
 
 // Prefix returns the span of all keys with prefix p.
@@ -26,6 +26,9 @@ func Prefix(p string) Span {
 
 // wire returns the span as encoded in etcd's requests, where a zero byte stands for the start or the end of the keyspace.
 func (s Span) wire() (key, end []byte) {
+	if s.End == "\x00" { // no key sorts before it, but on the wire it would be the end of the keyspace
+		return []byte{1}, []byte{1}
+	}
 	key, end = []byte(s.Start), []byte(s.End)
 	if len(key) == 0 {
 		key = []byte{0}

@@ -138,7 +138,7 @@ func (w *watcher) request(id int64) *pb.WatchRequest {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	key, end := w.o.wire()
-	if w.o.End == w.o.Start+"\x00" {
+	if w.o.Start != "" && w.o.End == w.o.Start+"\x00" {
 		end = nil
 	}
 	r := &pb.WatchCreateRequest{
