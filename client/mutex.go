@@ -16,13 +16,16 @@ type Mutex struct{ contender }
 // Mutex returns the lock with the given name.
 func (s *Session) Mutex(name string) *Mutex { return &Mutex{contender{s: s, prefix: name + "/"}} }
 
-// Lock waits for the lock. The token is larger than that of any previous owner; Session explains how to use it. If Lock fails for a reason other
-// than the end of the session or of ctx, the session may still be queued: close it to be sure that it does not acquire the lock later.
+// Lock waits for the lock. The token is larger than that of any previous owner; Session explains how to use it.
+//
+// If Lock fails, even because ctx has ended, close the session. Lock tries to leave the queue, but a request that is still in flight may queue the session
+// afterwards. The session then blocks all others until it unlocks or ends. So does a request that Lock has repeated after a broken connection, if the
+// original arrives after Unlock.
 func (m *Mutex) Lock(ctx context.Context) (token int64, err error) {
 	return m.acquire(ctx, nil, true)
 }
 
-// TryLock acquires the lock unless another session holds it or waits for it.
+// TryLock acquires the lock unless another session holds it or waits for it. After an error, close the session, as for Lock.
 func (m *Mutex) TryLock(ctx context.Context) (token int64, held bool, err error) {
 	token, err = m.acquire(ctx, nil, false)
 	if errors.Is(err, errHeld) {
@@ -31,7 +34,8 @@ func (m *Mutex) TryLock(ctx context.Context) (token int64, held bool, err error)
 	return token, err == nil, err
 }
 
-// Unlock releases the lock that this Mutex holds. It is safe to repeat.
+// Unlock releases the lock that this Mutex holds. It is safe to repeat. A failed Unlock may still take effect later: repeat it until it succeeds before
+// the session locks again, or close the session.
 func (m *Mutex) Unlock(ctx context.Context) error { return m.leave(ctx) }
 
 var errHeld = errors.New("lock held by another session")
@@ -179,8 +183,22 @@ func (c *contender) leave(ctx context.Context) error {
 	if c.s.shared(qk) {
 		return nil
 	}
-	return c.s.kv.c.repeat(ctx, func(ctx context.Context) error {
-		_, err := c.s.kv.Delete(ctx, c.key())
-		return err
-	})
+	return c.s.kv.c.repeat(ctx, c.deleteKey)
+}
+
+// deleteKey deletes the session's key. Each request names a create revision, so that it cannot delete the key of a later acquire if it arrives late.
+func (c *contender) deleteKey(ctx context.Context) error {
+	key, created := c.key(), c.Held()
+	for {
+		r, err := c.s.kv.Txn(ctx, Txn{If: If(created), Then: Do(DeleteOp(key)), Else: Do(GetOp(key))})
+		if err != nil || r.Succeeded {
+			return err
+		}
+		kvs := r.Responses[0].GetResponseRange().GetKvs()
+		if len(kvs) == 0 {
+			return nil
+		}
+		// The token is unknown or stale, because enter failed or another contender created the key.
+		created.TargetUnion = &pb.Compare_CreateRevision{CreateRevision: kvs[0].CreateRevision}
+	}
 }

@@ -1,0 +1,133 @@
+package cairntest_test
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/cairntest"
+	"github.com/cairndb/cairn/client"
+)
+
+// delayer captures one write of a client and reports it lost, so that a test can deliver it later.
+type delayer struct {
+	onCapture atomic.Pointer[func()] // if set, the next write is captured
+	deliver   func(context.Context) error
+}
+
+func startWithDelayer(t *testing.T) (*client.Client, *delayer) {
+	d := new(delayer)
+	c, err := client.New(client.Config{Endpoints: cairntest.Start(t, 1).Endpoints(), DialOptions: []grpc.DialOption{grpc.WithChainUnaryInterceptor(d.intercept)}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = c.Close() })
+	return c, d
+}
+
+func (d *delayer) captureNext(then func()) { d.onCapture.Store(&then) }
+
+func (d *delayer) intercept(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	if method != pb.KV_Txn_FullMethodName && method != pb.KV_DeleteRange_FullMethodName {
+		return invoke(ctx, method, req, reply, cc, opts...)
+	}
+	then := d.onCapture.Swap(nil)
+	if then == nil {
+		return invoke(ctx, method, req, reply, cc, opts...)
+	}
+	late := proto.Clone(reply.(proto.Message))
+	d.deliver = func(ctx context.Context) error { return invoke(ctx, method, req, late, cc) }
+	// A read takes the place of the write, so that the client sees that its call has reached a node.
+	if err := invoke(ctx, pb.KV_Range_FullMethodName, &pb.RangeRequest{Key: []byte("k")}, new(pb.RangeResponse), cc, opts...); err != nil {
+		return err
+	}
+	(*then)()
+	return status.Error(codes.Unavailable, "connection lost")
+}
+
+func TestLateUnlockKeepsNextLockOfSession(t *testing.T) {
+	ctx := testContext(t)
+	c, d := startWithDelayer(t)
+	m := mustSession(t, ctx, c).Mutex("m")
+	if _, err := m.Lock(ctx); err != nil {
+		t.Fatal(err)
+	}
+	d.captureNext(func() {})
+	if err := m.Unlock(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := m.Lock(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if err := d.deliver(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if _, held, err := mustSession(t, ctx, c).Mutex("m").TryLock(ctx); err != nil || held {
+		t.Errorf("TryLock of a held lock: held %v, %v; want false", held, err)
+	}
+}
+
+// The Mutex has the token of its previous Lock, and never learns the new one.
+func TestFailedLockDeletesKeyWithUnknownToken(t *testing.T) {
+	ctx := testContext(t)
+	c, d := startWithDelayer(t)
+	m := mustSession(t, ctx, c).Mutex("m")
+	if _, err := m.Lock(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if err := m.Unlock(ctx); err != nil {
+		t.Fatal(err)
+	}
+	short, cancel := context.WithCancel(ctx)
+	defer cancel()
+	d.captureNext(func() {
+		if err := d.deliver(ctx); err != nil {
+			t.Error(err)
+		}
+		cancel()
+	})
+	if _, err := m.Lock(short); err == nil {
+		t.Fatal("Lock without a response: got no error")
+	}
+	if n, _, err := c.Count(ctx, client.Prefix("m/")); err != nil || n != 0 {
+		t.Errorf("queue after a failed Lock: got %d keys, %v; want 0", n, err)
+	}
+}
+
+// The request of a failed Lock may arrive after its clean-up. Lock documents the remedy.
+func TestCloseRemovesKeyOfLateLock(t *testing.T) {
+	ctx := testContext(t)
+	c, d := startWithDelayer(t)
+	s := mustSession(t, ctx, c)
+	short, cancel := context.WithCancel(ctx)
+	defer cancel()
+	d.captureNext(cancel)
+	var ambiguous *client.Ambiguous
+	if _, err := s.Mutex("m").Lock(short); !errors.As(err, &ambiguous) {
+		t.Fatalf("Lock without a response: got %v, want *Ambiguous", err)
+	}
+	if err := d.deliver(ctx); err != nil {
+		t.Fatal(err)
+	}
+	other := mustSession(t, ctx, c).Mutex("m")
+	if _, held, err := other.TryLock(ctx); err != nil || held {
+		t.Errorf("TryLock after the late request: held %v, %v; want false", held, err)
+	}
+	if err := s.Close(ctx); err != nil {
+		t.Fatal(err)
+	}
+	if err := d.deliver(ctx); err == nil {
+		t.Error("request after Close: got no error")
+	}
+	if _, held, err := other.TryLock(ctx); err != nil || !held {
+		t.Errorf("TryLock after Close: held %v, %v; want true", held, err)
+	}
+}
