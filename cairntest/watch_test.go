@@ -257,10 +257,6 @@ func TestLeadersReturnsEachLeaderAndValue(t *testing.T) {
 		t.Fatal(err)
 	}
 	expect("a")
-	if err := a.Proclaim(ctx, []byte("a2")); err != nil {
-		t.Error(err)
-	}
-	expect("a2")
 	if err := b.Proclaim(ctx, []byte("b")); !errors.Is(err, client.ErrNotLeader) {
 		t.Errorf("Proclaim by a session that is not a candidate: got %v, want ErrNotLeader", err)
 	}
@@ -272,6 +268,16 @@ func TestLeadersReturnsEachLeaderAndValue(t *testing.T) {
 		}
 		next <- token
 	}()
+	// The second leader queues first, so its key is older than the last value of the first.
+	for queued := int64(0); queued < 2; {
+		if queued, _, err = c.Count(ctx, client.Prefix("e/")); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := a.Proclaim(ctx, []byte("a2")); err != nil {
+		t.Error(err)
+	}
+	expect("a2")
 	if err := a.Resign(ctx); err != nil {
 		t.Error(err)
 	}

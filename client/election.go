@@ -20,7 +20,7 @@ func (s *Session) Election(name string) *Election {
 var ErrNotLeader = errors.New("session is not the leader")
 
 // Campaign waits until the session is the leader. The value is visible to others, for example an address. The token is larger than that of any
-// previous leader; Session explains how to use it.
+// previous leader; Session explains how to use it. After an error, close the session, as for Mutex.Lock.
 func (e *Election) Campaign(ctx context.Context, value []byte) (token int64, err error) {
 	if token, err = e.acquire(ctx, value, true); err != nil {
 		return 0, err
@@ -44,7 +44,7 @@ func (e *Election) Proclaim(ctx context.Context, value []byte) error {
 	})
 }
 
-// Resign ends the leadership or candidacy. It is safe to repeat.
+// Resign ends the leadership or candidacy. It is safe to repeat, and fails like Mutex.Unlock.
 func (e *Election) Resign(ctx context.Context) error { return e.leave(ctx) }
 
 // Leader returns the key of the current leader. Its value is the one from Campaign or Proclaim, its CreateRevision is the token.
@@ -78,7 +78,7 @@ func (k KV) Leaders(ctx context.Context, election string) iter.Seq2[KeyValue, er
 					yield(KeyValue{}, err)
 					return
 				}
-				if found && kv.ModRevision > shown {
+				if found && kv.ModRevision != shown { // a new leader may have queued before the last write of its predecessor
 					shown = kv.ModRevision
 					if !yield(kv, nil) {
 						return
