@@ -189,7 +189,8 @@ type Storage interface {
 	// A cancelled call may arrive after the next Lead: if ctx has already ended, change nothing.
 	Yield(ctx context.Context, id ID, e Epoch, to Member) (Position, error)
 	// Drop deletes the copy, if there is one, and its accepted epoch: a group that is created again starts with low epochs. Cairn calls it only when the shard's
-	// members do not include the copy any more.
+	// members do not include the copy any more. It also does so if the copy has only been fenced: a storage that wants to keep data that is older than the group,
+	// and was never adopted, must recognize that data itself.
 	Drop(ctx context.Context, id ID) error
 	// Status returns the state of the given copies, or of all. It leaves out a copy that does not exist, or reports it as Missing.
 	Status(ctx context.Context, ids ...ID) ([]Status, error)

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -221,6 +223,33 @@ func TestOnlyClaimedDataIsDeleted(t *testing.T) {
 	d.awaitEvent(eventpb.Kind_KIND_COPY_DELETED, "")
 	if left, err := d.on[n].Status(d.ctx); err != nil || len(left) != 1 || left[0].ID != unknown {
 		t.Errorf("got copies %+v and error %v, want only shard %d", left, err, unknown)
+	}
+}
+
+// A Fence claims data that is older than the group, so the advice to drop the group must not promise to keep it.
+func TestAdviceForSeveralDatabasesWarnsOfDeletion(t *testing.T) {
+	d := startDatabase(t, 3)
+	for _, f := range d.on {
+		d.check(f.DB.Follow(d.ctx, shard.Copy{Leader: shard.Member{Endpoint: "127.0.0.1:1"}}))
+		f.with(func(f *faults) { f.lie = func(h *shard.Held) { h.Position = shard.Position{Epoch: 1, Offset: 9} } })
+	}
+	d.create(client.ShardGroupOptions{})
+	var advice string
+	d.await("a copy reports several databases", func() bool {
+		resp, _ := d.admin().ListShards(d.ctx, &clusterpb.ListShardsRequest{Group: group, Limit: 1})
+		advice = resp.String()
+		return strings.Contains(advice, "several nodes have a database")
+	})
+	_, err := d.admin().DropKeyspace(d.ctx, &clusterpb.DropKeyspaceRequest{Name: group, Force: true})
+	d.check(err)
+	d.await("a database is deleted", func() bool {
+		return slices.ContainsFunc(d.nodes, func(n *node) bool {
+			left, err := d.on[n].Status(d.ctx)
+			return err == nil && len(left) == 0
+		})
+	})
+	if !strings.Contains(advice, "may delete them") {
+		t.Errorf("got %s, want a warning that the databases may be deleted", advice)
 	}
 }
 

@@ -252,7 +252,7 @@ func (c *Copy) awaitAdoption(f Facts) string {
 	case f.Descriptor.ShardLeader != nil || f.Descriptor.Recovery > 0 || withData == 0:
 		return ""
 	case withData > 1:
-		return "several nodes have a database to adopt: drop the group, which keeps them, remove all but one, and create the group again"
+		return "several nodes have a database to adopt: back them up, drop the group, which may delete them, and create it again with only one database"
 	case slices.ContainsFunc(f.Descriptor.Replicas, func(r *metapb.Replica) bool { return votes(r) && !c.counts(f, base.ReplicaID(r.ReplicaId)) }):
 		return "all copies must answer before a database is adopted"
 	}

@@ -13,7 +13,8 @@ import (
 
 // A range claims its shard in the node's store before its first call of the storage, and releases the claim after the storage has deleted the data. So:
 //
-//   - Data is deleted only if a replica of this store has used it and was removed, also if the node stops in between. Any other data is reported and kept.
+//   - Data is deleted only if a replica of this store has used it and was removed, also if the node stops in between. A Fence counts as use, even of
+//     data that is older than the group. Any other data is reported and kept.
 //   - A group that is created again under the same name never sees the data of its predecessor.
 //   - A copy that is missing although its replica had one is known to be lost.
 
