@@ -22,7 +22,8 @@ import (
 )
 
 // Drop deletes a keyspace with all data, and returns the number of its ranges. Active requests to it end with an ambiguous result. Nodes that are down
-// delete their replicas when they return.
+// delete their replicas when they return, unless they hold a majority of a range: that elects a leader and publishes itself again. A missing record is no
+// reason to delete a range that works, because a recovery of `sys` can lose records.
 func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err error) {
 	if err := systable.CheckKeyspaceName(name); err != nil {
 		return 0, err
@@ -34,26 +35,8 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	ks := base.KeyspaceID(rec.KeyspaceId)
 	gone := map[uint64]bool{}
 	var mayReturn atomic.Bool
-	for {
-		ds, err := m.indexed(ctx, ks)
-		if err != nil {
-			return len(gone), err
-		}
-		if len(ds) == 0 {
-			break
-		}
-		var all errgroup.Group
-		all.SetLimit(dropsAtOnce)
-		for _, d := range ds {
-			gone[d.RangeId] = true
-			all.Go(func() error {
-				m.endReplicas(ctx, d, &mayReturn)
-				return m.unpublish(ctx, d)
-			})
-		}
-		if err := all.Wait(); err != nil {
-			return len(gone), err
-		}
+	if err := m.dropIndexed(ctx, ks, gone, &mayReturn); err != nil {
+		return len(gone), err
 	}
 	for first := 0; first < rangeCount(rec.KeyspaceRecord); first += createPage {
 		for _, d := range initialRanges(rec.KeyspaceRecord, first) {
@@ -61,6 +44,9 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 				m.endReplicas(ctx, d, &mayReturn)
 			}
 		}
+	}
+	if err := m.dropIndexed(ctx, ks, gone, &mayReturn); err != nil { // those may have been published meanwhile
+		return len(gone), err
 	}
 	var t systable.Txn
 	t.At(systable.KeyspaceKey(name), rec.revision)
@@ -73,6 +59,31 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	}
 	m.cfg.Logger.Info("keyspace dropped", "name", name, "id", ks, "ranges", len(gone))
 	return len(gone), nil
+}
+
+// dropIndexed deletes the replicas and the index entries of a keyspace until the index lists none, and adds the ranges to gone.
+func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone map[uint64]bool, mayReturn *atomic.Bool) error {
+	for {
+		ds, err := m.indexed(ctx, ks)
+		if err != nil {
+			return err
+		}
+		if len(ds) == 0 {
+			return nil
+		}
+		var all errgroup.Group
+		all.SetLimit(dropsAtOnce)
+		for _, d := range ds {
+			gone[d.RangeId] = true
+			all.Go(func() error {
+				m.endReplicas(ctx, d, mayReturn)
+				return m.unpublish(ctx, d)
+			})
+		}
+		if err := all.Wait(); err != nil {
+			return err
+		}
+	}
 }
 
 // markDropping marks the record, so that the name no longer resolves.
@@ -108,7 +119,7 @@ func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, 
 		}
 		return err
 	}) {
-		m.cfg.Logger.Info("cannot remove a replica of a dropped range now; its node removes it later", "range", desc.Format(d), "error", err)
+		m.cfg.Logger.Info("cannot remove a replica of a dropped range now; its node removes it later, unless a majority of the range is down", "range", desc.Format(d), "error", err)
 	}
 	if desc.HasQuorum(d, func(n base.NodeID) bool { _, ok := removed.Load(n); return !ok }) {
 		mayReturn.Store(true)

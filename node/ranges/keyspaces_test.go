@@ -474,3 +474,26 @@ func TestDropKeepsPolicyOfShardThatMayReturn(t *testing.T) {
 		}
 	}
 }
+
+// publishesLate is a cluster in which a leader publishes its range just before its replica is removed.
+type publishesLate struct {
+	*fakeCluster
+	rec  *metapb.KeyspaceRecord
+	once sync.Once
+}
+
+func (c *publishesLate) RemoveReplica(ctx context.Context, node base.NodeID, d *metapb.RangeDescriptor) (err error) {
+	c.once.Do(func() { err = c.CreateReplicas(ctx, node, c.rec, 0) })
+	return errors.Join(err, c.fakeCluster.RemoveReplica(ctx, node, d))
+}
+
+func TestDropDeletesEntryThatIsPublishedMeanwhile(t *testing.T) {
+	f, ctx := newFakeCluster(), t.Context()
+	rec, err := f.keyspaces(3).findOrCreate(ctx, &clusterpb.CreateKeyspaceRequest{Name: "shards"})
+	must(t, err)
+	_, err = NewKeyspaces(KeyspacesConfig{Cluster: &publishesLate{fakeCluster: f, rec: rec.KeyspaceRecord}}).Drop(ctx, "shards")
+	must(t, err)
+	if n := len(f.kvs[base.KeyspaceMeta]); n != 0 {
+		t.Errorf("got %d index entries, want none", n)
+	}
+}
