@@ -377,6 +377,42 @@ func TestWatchReturnsEachRevisionOnceDespiteNodeFailures(t *testing.T) {
 	}
 }
 
+// TestCanceledWatchSkipsQueuedUpdates: the queue of a slow caller is never empty, so the watch must not wait for that.
+func TestCanceledWatchSkipsQueuedUpdates(t *testing.T) {
+	h := newHistory()
+	c := newClient(t, startWatchNode(t, h).addr)
+	ctx, cancel := context.WithCancel(testContext(t))
+	defer cancel()
+	var errs []error
+	for _, err := range c.Watch(ctx, WatchOptions{}) {
+		if ctx.Err() != nil {
+			errs = append(errs, err)
+			continue
+		}
+		h.write("1", "a")
+		h.write("2", "a")
+		eventually(t, "two queued updates", func() bool { return queuedUpdates(c) == 2 })
+		cancel()
+	}
+	if len(errs) != 1 || !errors.Is(errs[0], context.Canceled) {
+		t.Errorf("after the cancellation: got results with errors %v, want only context.Canceled", errs)
+	}
+}
+
+// queuedUpdates returns the number of updates that wait for the callers of the watches on shared streams.
+func queuedUpdates(c *Client) (n int) {
+	c.watches.mu.Lock()
+	defer c.watches.mu.Unlock()
+	for _, s := range c.watches.shared {
+		for _, w := range s.watches {
+			w.mu.Lock()
+			n += len(w.queue)
+			w.mu.Unlock()
+		}
+	}
+	return n
+}
+
 func TestWatchQueueIsBounded(t *testing.T) {
 	w := &watcher{ready: make(chan struct{}, 1), room: make(chan struct{}, 1)}
 	w.onCreated(0)

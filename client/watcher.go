@@ -46,9 +46,13 @@ func (w *watcher) wasCreated() bool {
 	return w.created
 }
 
-// take waits for the next update. It returns the queued updates first, and then the error that ended the stream.
+// take waits for the next update. It returns the queued updates first, and then the error that ended the stream. Once ctx has ended, it
+// returns no more updates: the queue of a slow caller may never be empty.
 func (w *watcher) take(ctx context.Context) (Update, error) {
 	for {
+		if err := ctx.Err(); err != nil {
+			return Update{}, err
+		}
 		w.mu.Lock()
 		if len(w.queue) > 0 {
 			u := w.queue[0]
