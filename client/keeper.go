@@ -27,6 +27,7 @@ type keeper struct {
 	mu       sync.Mutex
 	sessions map[int64]*Session // by lease ID
 	changed  chan struct{}      // wakes the keeper before its next deadline
+	onNew    context.CancelFunc // ends the context of untilNewSession; nil before the first
 }
 
 // keepAlive registers a session with the keeper of its keyspace. The keeper exists while it has sessions.
@@ -44,6 +45,9 @@ func (c *Client) keepAlive(s *Session) {
 	k.sessions[s.lease.ID] = s
 	if !running {
 		go k.run()
+	}
+	if k.onNew != nil {
+		k.onNew()
 	}
 	wake(k.changed)
 }
@@ -72,11 +76,12 @@ func (k *keeper) leftLocked(s *Session) time.Duration {
 func (k *keeper) run() {
 	wait, last := base.ReconnectMin, ""
 	for {
+		known := k.untilNewSession() // before expire, so that each session either counts for first or ends known
 		first, some := k.expire()
 		if !some && k.stopIfUnused() {
 			return
 		}
-		ctx, cancel := context.WithTimeout(context.Background(), first) // sessions must expire on time even if no node is reachable
+		ctx, cancel := context.WithTimeout(known, first) // sessions must expire on time even if no node is reachable
 		addr, err := k.stream(ctx, last)
 		switch {
 		case errors.Is(err, ErrClosed):
@@ -90,7 +95,18 @@ func (k *keeper) run() {
 			wait = min(2*wait, base.ReconnectMax)
 		}
 		cancel()
+		if known.Err() != nil {
+			wait = base.ReconnectMin // a node has just granted a lease
+		}
 	}
+}
+
+// untilNewSession returns a context that ends when a session is added, whose lease may expire before all others.
+func (k *keeper) untilNewSession() (ctx context.Context) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	ctx, k.onNew = context.WithCancel(context.Background())
+	return ctx
 }
 
 // expire ends the sessions whose lease may have expired. It returns the time until the next one may; some is false if no session is left.

@@ -33,6 +33,7 @@ type leaseNode struct {
 	server  *grpc.Server
 	silent  atomic.Bool  // does not respond to keep-alives
 	streams atomic.Int64 // opened so far
+	broken  atomic.Int64 // this many streams, from the first, fail at once
 	kept    atomic.Int64 // keep-alives answered so far
 }
 
@@ -72,7 +73,9 @@ func (n *leaseNode) LeaseRevoke(_ context.Context, r *pb.LeaseRevokeRequest) (*p
 }
 
 func (n *leaseNode) LeaseKeepAlive(in pb.Lease_LeaseKeepAliveServer) error {
-	n.streams.Add(1)
+	if n.streams.Add(1) <= n.broken.Load() {
+		return rpctypes.ErrGRPCNoLeader
+	}
 	for {
 		r, err := in.Recv()
 		if err != nil {
@@ -168,6 +171,25 @@ func TestSessionSurvivesUnresponsiveNode(t *testing.T) {
 		if err := s.Err(); err != nil {
 			t.Errorf("got Err %v", err)
 		}
+	}
+}
+
+// TestNewSessionInterruptsReconnectPause: after an outage, the keeper's pause is longer than the TTL of a new session.
+func TestNewSessionInterruptsReconnectPause(t *testing.T) {
+	const failures = 7 // until the pause is base.ReconnectMax
+	l := &lessor{leases: map[int64]int64{}, ttl: 600}
+	n := startLeaseNode(t, l)
+	n.broken.Store(failures + 1) // the pause after the next failure must be short too
+	c := newClient(t, n.addr)
+	newSessions(t, c, 1)
+	eventually(t, "the longest pause", func() bool { return n.streams.Load() >= failures })
+	l.mu.Lock()
+	l.ttl = 2
+	l.mu.Unlock()
+	s := newSessions(t, c, 1)[0]
+	eventually(t, "the new session is renewed or lost", func() bool { return n.kept.Load() > 0 || s.ctx.Err() != nil })
+	if err := s.Err(); err != nil {
+		t.Errorf("got Err %v, want a renewed session", err)
 	}
 }
 
