@@ -151,13 +151,13 @@ func (s *Server) answer(ctx context.Context, req any, info *grpc.UnaryServerInfo
 		defer end()
 	} else {
 		if !s.calls.begin() {
-			return nil, failed(ctx, info.FullMethod, base.ErrStopped)
+			return nil, notAdmitted(ctx, info.FullMethod, base.ErrStopped)
 		}
 		defer s.calls.end()
 	}
 	pass, err := s.authorize(ctx, new(auth.Call), info.FullMethod, req, nil)
 	if err != nil {
-		return nil, failed(ctx, info.FullMethod, err)
+		return nil, notAdmitted(ctx, info.FullMethod, err)
 	}
 	start := time.Now()
 	resp, err := s.handle(withPass(ctx, pass), pass, handler)
@@ -225,7 +225,7 @@ func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerIn
 func (s *Server) answerStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
 	pass, err := s.authorize(ss.Context(), new(auth.Call), info.FullMethod, nil, nil)
 	if err != nil {
-		return failed(ss.Context(), info.FullMethod, err)
+		return notAdmitted(ss.Context(), info.FullMethod, err)
 	}
 	defer func() { pass.End(err) }()
 	if pass.Method.Needs == auth.Node {
@@ -246,7 +246,7 @@ func (s *Server) handleStream(srv any, ss grpc.ServerStream, info *grpc.StreamSe
 	}
 	if clientRequest(info.FullMethod) {
 		if err := s.checkLeader(ctx, nil); err != nil {
-			return failed(ctx, info.FullMethod, err)
+			return notAdmitted(ctx, info.FullMethod, err)
 		}
 	}
 	if info.FullMethod != pb.KV_RangeStream_FullMethodName {
@@ -259,7 +259,7 @@ func (s *Server) handleStream(srv any, ss grpc.ServerStream, info *grpc.StreamSe
 		return ToStatus(s.runStream(guarded, func() error { return handler(srv, ss) }))
 	}
 	if !s.calls.begin() {
-		return failed(ctx, info.FullMethod, base.ErrStopped)
+		return notAdmitted(ctx, info.FullMethod, base.ErrStopped)
 	}
 	defer s.calls.end()
 	return failed(ctx, info.FullMethod, handler(srv, ss))

@@ -56,7 +56,7 @@ func (s *Server) receive(ctx context.Context, fullMethod string) error {
 	if done != nil {
 		context.AfterFunc(ctx, done)
 	}
-	return failed(ctx, method.Name, err)
+	return notAdmitted(ctx, method.Name, err)
 }
 
 // screen describes a call, and refuses it if its kind of caller can never be permitted.

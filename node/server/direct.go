@@ -72,7 +72,7 @@ func (m *directMethod) start(call front.Call) (front.Pending, error) {
 		}
 		d.attempt = d.try(timeout, call.Wake)
 	default:
-		err = failed(d, m.info.FullMethod, err)
+		err = notAdmitted(d, m.info.FullMethod, err)
 		m.s.counts.start(m.info.FullMethod).end(err)
 		return nil, err
 	}

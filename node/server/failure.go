@@ -22,9 +22,20 @@ import (
 // repeats no write, whatever the code (isSafeRetryMutableRPC in clientv3).
 var errNotSent = status.Error(codes.Unavailable, "there is no connection available")
 
-// failed returns the status of a failed call. Its details tell Cairn's own client whether the request may have been carried out; etcd's
-// client learns that it was not from errNotSent.
+// failed returns the status of a call whose handler may have run. Outside the KV service, a handler may take several steps, so a step without effect
+// does not show that the call had none.
 func failed(ctx context.Context, method string, err error) error {
+	return failureStatus(ctx, method, err, err != nil && !strings.HasPrefix(method, "/"+pb.KV_ServiceDesc.ServiceName+"/"))
+}
+
+// notAdmitted returns the status of a call that failed before its handler ran.
+func notAdmitted(ctx context.Context, method string, err error) error {
+	return failureStatus(ctx, method, err, false)
+}
+
+// failureStatus returns the status of a failed call. Its details tell Cairn's own client whether the request may have been carried out; etcd's
+// client learns that it was not from errNotSent. afterSteps is set if earlier steps of the call may have taken effect.
+func failureStatus(ctx context.Context, method string, err error, afterSteps bool) error {
 	st := ToStatus(err)
 	if err == nil {
 		return nil
@@ -37,8 +48,8 @@ func failed(ctx context.Context, method string, err error) error {
 		return st
 	}
 	f := failureOf(err)
-	if f.Kind == clusterpb.FailureKind_FAILURE_KIND_NOT_DONE && !strings.HasPrefix(method, "/"+pb.KV_ServiceDesc.ServiceName+"/") {
-		f.Kind = clusterpb.FailureKind_FAILURE_KIND_AMBIGUOUS // a step of several
+	if f.Kind == clusterpb.FailureKind_FAILURE_KIND_NOT_DONE && afterSteps {
+		f.Kind = clusterpb.FailureKind_FAILURE_KIND_AMBIGUOUS
 	}
 	if s, derr := status.Convert(st).WithDetails(f); derr == nil {
 		return s.Err()

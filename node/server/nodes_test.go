@@ -143,3 +143,18 @@ func TestFencedNode(t *testing.T) {
 		t.Errorf("Put after the node was admitted again: got %v, want no error", err)
 	}
 }
+
+// TestRefusalBeforeHandlerIsNotDone: Cairn's own client may send a call of several steps to another node if the first step has not started.
+func TestRefusalBeforeHandlerIsNotDone(t *testing.T) {
+	n := newFakeNode()
+	n.fence.Store(&base.Fenced{Reason: "n1 has just started"})
+	ctx, conn := ownClient(t.Context()), serveFake(t, n)
+	_, grant := pb.NewLeaseClient(conn).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 5})
+	_, create := clusterpb.NewClusterClient(conn).CreateKeyspace(ctx, &clusterpb.CreateKeyspaceRequest{Name: "x"})
+	want := &clusterpb.Failure{Kind: clusterpb.FailureKind_FAILURE_KIND_NOT_DONE, Fenced: true}
+	for method, err := range map[string]error{"LeaseGrant": grant, "CreateKeyspace": create} {
+		if d := status.Convert(err).Details(); len(d) != 1 || !proto.Equal(d[0].(*clusterpb.Failure), want) {
+			t.Errorf("%s: got details %v, want %v", method, d, want)
+		}
+	}
+}
