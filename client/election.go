@@ -1,7 +1,6 @@
 package client
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"iter"
@@ -22,15 +21,7 @@ var ErrNotLeader = errors.New("session is not the leader")
 // Campaign waits until the session is the leader. The value is visible to others, for example an address. The token is larger than that of any
 // previous leader; Session explains how to use it. After an error, close the session, as for Mutex.Lock.
 func (e *Election) Campaign(ctx context.Context, value []byte) (token int64, err error) {
-	if token, err = e.acquire(ctx, value, true); err != nil {
-		return 0, err
-	}
-	// The session may already have been a candidate, with another value.
-	kv, found, err := e.s.kv.Get(ctx, e.key())
-	if err == nil && found && !bytes.Equal(kv.Value, value) {
-		err = e.Proclaim(ctx, value)
-	}
-	return token, e.s.wrapErr(err)
+	return e.acquire(ctx, value, true, e.Proclaim)
 }
 
 // Proclaim changes the leader's value. It is safe to repeat.

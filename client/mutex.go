@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -22,12 +23,12 @@ func (s *Session) Mutex(name string) *Mutex { return &Mutex{contender{s: s, pref
 // afterwards. The session then blocks all others until it unlocks or ends. So does a request that Lock has repeated after a broken connection, if the
 // original arrives after Unlock.
 func (m *Mutex) Lock(ctx context.Context) (token int64, err error) {
-	return m.acquire(ctx, nil, true)
+	return m.acquire(ctx, nil, true, nil)
 }
 
 // TryLock acquires the lock unless another session holds it or waits for it. After an error, close the session, as for Lock.
 func (m *Mutex) TryLock(ctx context.Context) (token int64, held bool, err error) {
-	token, err = m.acquire(ctx, nil, false)
+	token, err = m.acquire(ctx, nil, false, nil)
 	if errors.Is(err, errHeld) {
 		return 0, false, nil
 	}
@@ -61,8 +62,8 @@ func (c *contender) Held() *pb.Compare {
 }
 
 // acquire enters the queue and, if wait is set, waits until the session is the owner. If it fails, it leaves the queue, unless this contender
-// was the owner before.
-func (c *contender) acquire(ctx context.Context, value []byte, wait bool) (int64, error) {
+// was the owner before. If the session was queued already with another value, acquire calls update, unless that is nil.
+func (c *contender) acquire(ctx context.Context, value []byte, wait bool, update func(context.Context, []byte) error) (int64, error) {
 	within, done := c.s.withSession(ctx)
 	defer done()
 	qk, held := c.s.claim(c)
@@ -74,8 +75,12 @@ func (c *contender) acquire(ctx context.Context, value []byte, wait bool) (int64
 			err = errHeld
 		}
 	}
+	var stored []byte
 	if err == nil {
-		err = c.confirm(within)
+		stored, err = c.confirm(within)
+	}
+	if err == nil && update != nil && !bytes.Equal(stored, value) {
+		err = update(within, value)
 	}
 	if err == nil {
 		return c.token, nil
@@ -159,16 +164,16 @@ func (k KV) awaitDelete(ctx context.Context, key string, revision int64) error {
 	return ctx.Err()
 }
 
-// confirm checks that the session's key still exists: the lease may have expired while the session waited.
-func (c *contender) confirm(ctx context.Context) error {
+// confirm checks that the session's key still exists: the lease may have expired while the session waited. It returns the key's value.
+func (c *contender) confirm(ctx context.Context) ([]byte, error) {
 	kv, found, err := c.s.kv.Get(ctx, c.key())
 	switch {
 	case err != nil:
-		return err
+		return nil, err
 	case !found || kv.CreateRevision != c.token:
-		return ErrSessionLost
+		return nil, ErrSessionLost
 	}
-	return c.s.Err()
+	return kv.Value, c.s.Err()
 }
 
 // leave gives up the contender's claim, and deletes the session's key if no other contender of the session claims it.
