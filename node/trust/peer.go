@@ -49,6 +49,9 @@ func (c *Credentials) identify(chain []*x509.Certificate) (identity, error) {
 	}
 	var err error
 	if id.Node, err = pki.VerifyNode(chain, c.view.Load().authorities, c.cfg.Identity().ClusterId, c.cfg.Now()); err != nil {
+		if bytes.Equal(chain[0].RawIssuer, chain[0].RawSubject) { // see pki.SelfSigned
+			err = errors.New("its certificate is self-signed, which is normal for a moment while a node joins")
+		}
 		return identity{}, fmt.Errorf("%w: %w", pki.ErrUnknownPeer, err)
 	}
 	if known := c.cfg.Registry.Record(id.Node).GetPublicKey(); len(known) > 0 && !bytes.Equal(known, key) {

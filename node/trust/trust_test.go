@@ -268,6 +268,17 @@ func TestJoiningNodeDoesNotBlameMembers(t *testing.T) {
 	}
 }
 
+// Of two nodes that join at once, one may dial the other before it has a certificate, and before the other has its record.
+func TestRefusalOfJoiningNodeDoesNotBlameCA(t *testing.T) {
+	ca := newCA(1)
+	member, joining := newNode(t, 2, ca, Options{}), newNode(t, 3, ca, Options{})
+	joining.set(func(v *view) { v.state.Chain = nil })
+	_, _, err, _ := member.connect(t, joining.dial)
+	if log := member.log.String(); !errors.Is(err, pki.ErrUnknownPeer) || !strings.Contains(log, "while a node joins") || strings.Contains(log, "x509") {
+		t.Errorf("got error %v, log %q; want a refusal that names the join, and no certificate error", err, log)
+	}
+}
+
 // A fake cluster receives a valid proof. It can neither return that to the joiner, nor relay it to the real cluster.
 func TestProofIsBoundToSession(t *testing.T) {
 	token := pki.NewToken()
