@@ -29,9 +29,9 @@ type primary struct {
 	rule      string // that all WAL senders are known to use
 	successor int    // pid of the WAL sender for the hand-over that was prepared last
 
-	open    atomic.Bool // a majority has the first record
-	fenced  atomic.Bool // the server has loaded the module, so it fences itself
-	members atomic.Pointer[shard.Copy]
+	open      atomic.Bool // a majority has the first record
+	hasModule atomic.Bool // the server has loaded the module, so it fences itself
+	members   atomic.Pointer[shard.Copy]
 
 	lacksSlots atomic.Bool // some members have none
 }
@@ -75,11 +75,11 @@ func (p *primary) watchdog(ctx context.Context) error {
 			}
 		case time.Since(leased) > leaseGrace:
 			return errors.New("the primary was stopped because it had no lease")
-		case !p.fenced.Load():
+		case !p.hasModule.Load():
 			frozen = true
 			p.in.server.signalAll("", syscall.SIGSTOP)
 		}
-		if interval = watchdogInterval; p.fenced.Load() {
+		if interval = watchdogInterval; p.hasModule.Load() {
 			interval = tick
 		}
 	}
@@ -175,7 +175,7 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 func (p *primary) upkeep(ctx context.Context, conn *pgx.Conn) {
 	module, err := p.in.inspectSettings(ctx, conn, "at its next hand-over: cairn shard transfer SHARD --to NODE")
 	if err == nil {
-		p.fenced.Store(module)
+		p.hasModule.Store(module)
 	}
 	if err == nil && !p.in.state.Load().Paused {
 		err = errors.Join(p.in.reconfigure(), p.repairSlots(ctx, conn))

@@ -66,6 +66,6 @@ const (
 	ReserveSmallShare = 4
 	// heldAfter is how long a necessary change may be delayed before the scheduler logs the reason: longer than most wait for their turn.
 	heldAfter = 30 * time.Second
-	// reservationsPerNode limits the refused urgent requests that a node remembers: many times the number of reservations that it grants.
-	reservationsPerNode = 1024
+	// maxRefusedUrgent limits the refused urgent requests that a node remembers: many times the number of reservations that it grants.
+	maxRefusedUrgent = 1024
 )

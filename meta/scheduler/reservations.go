@@ -69,7 +69,7 @@ func (r *Reservations) Reserve(m *rangepb.ReserveRequest, room Capacity, now bas
 		delete(r.refusedUrgent, key)
 		r.promises[key] = promise{seq: m.Seq, bytes: int64(m.Bytes), until: now.Add(change.Timeout(m.TimeoutMicros))}
 		return &rangepb.ReserveResponse{Granted: true}
-	case m.Urgent && len(r.refusedUrgent) < reservationsPerNode:
+	case m.Urgent && len(r.refusedUrgent) < maxRefusedUrgent:
 		r.refusedUrgent[key] = now.Add(3 * DecideRetry) // two retries, and the time on the way
 	}
 	return refuse(why)

@@ -50,9 +50,8 @@ static ClientAuthentication_hook_type next_login;
 static ExecutorRun_hook_type next_run;
 static ProcessUtility_hook_type next_utility;
 
-/* fenced reports whether this session is subject to the checks, not whether they fail. */
 static bool
-fenced(void)
+needs_lease_check(void)
 {
 	return is_client && lease_file[0] != '\0';
 }
@@ -90,7 +89,7 @@ has_lease(void)
 static void
 check(void)
 {
-	if (!fenced())
+	if (!needs_lease_check())
 		return;
 	for (int ms = 0; RecoveryInProgress() ? unverified : !has_lease(); ms++)
 	{
@@ -130,7 +129,7 @@ on_transaction(XactEvent event, void *arg)
 		case XACT_EVENT_PRE_PREPARE:
 			if (!committing) /* COMMIT PREPARED has taken effect already, and must not be refused */
 				check();
-			if (fenced() && (event == XACT_EVENT_PRE_PREPARE || TransactionIdIsValid(GetTopTransactionIdIfAny())))
+			if (needs_lease_check() && (event == XACT_EVENT_PRE_PREPARE || TransactionIdIsValid(GetTopTransactionIdIfAny())))
 				postpone_signals(true);
 			break;
 		case XACT_EVENT_COMMIT:
@@ -197,12 +196,12 @@ on_utility(PlannedStmt *plan, const char *text, bool read_only, ProcessUtilityCo
 
 	if (!IsA(statement, TransactionStmt))
 		check();
-	else if (fenced() && castNode(TransactionStmt, statement)->kind == TRANS_STMT_COMMIT_PREPARED)
+	else if (needs_lease_check() && castNode(TransactionStmt, statement)->kind == TRANS_STMT_COMMIT_PREPARED)
 	{
 		check();
 		postpone_signals(true);
 	}
-	if (fenced() && IsA(statement, AlterSystemStmt))
+	if (needs_lease_check() && IsA(statement, AlterSystemStmt))
 		check_alter_system(castNode(AlterSystemStmt, statement)->setstmt);
 	(next_utility ? next_utility : standard_ProcessUtility)(plan, text, read_only, context, params, env, dest, completion);
 }
