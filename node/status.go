@@ -179,6 +179,7 @@ func (n *Node) reading() *server.Reading {
 	}
 	_, out.LiveBytes = m.store.DiskUsage()
 	out.VersionCacheBytes, out.EntryCacheBytes = m.store.CacheBytes()
+	out.EventBytes = m.events.Bytes()
 	proposals := m.store.Proposals()
 	out.Committed, out.Applied, out.Failed, out.Pending = proposals.Committed, proposals.Applied, proposals.Failed, proposals.Pending
 	leases := m.leases.Counts()

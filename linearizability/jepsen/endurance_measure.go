@@ -25,7 +25,7 @@ type gauges struct {
 	resident, heap, goroutines, descriptors, series  growth.Quantity
 	tables, wal, segments, recorder, events, files   growth.Quantity
 	ranges, harness, median, tail, rate, machineLoad growth.Quantity
-	cpu, versions, entries                           growth.Quantity
+	cpu, versions, entries, keptEvents               growth.Quantity
 
 	cpuSeconds [survivors]float64 // at the previous measurement
 }
@@ -36,6 +36,7 @@ func newGauges() *gauges {
 		heap:        growth.Quantity{Name: "live heap without caches, MiB", Noise: 1},
 		versions:    growth.Quantity{Name: "version cache, MiB", Limit: 32},
 		entries:     growth.Quantity{Name: "entry cache, MiB", Limit: 8},
+		keptEvents:  growth.Quantity{Name: "events in memory, MiB", Limit: 18}, // three tracks of 20,000, at 300 bytes each
 		goroutines:  growth.Quantity{Name: "goroutines", Noise: 3},
 		descriptors: growth.Quantity{Name: "open files and sockets", Noise: 3},
 		series:      growth.Quantity{Name: "metric series", Noise: 3},
@@ -57,7 +58,7 @@ func newGauges() *gauges {
 
 func (g *gauges) all() []*growth.Quantity {
 	return []*growth.Quantity{
-		&g.resident, &g.heap, &g.versions, &g.entries, &g.goroutines, &g.descriptors, &g.series, &g.files, &g.tables, &g.wal,
+		&g.resident, &g.heap, &g.versions, &g.entries, &g.keptEvents, &g.goroutines, &g.descriptors, &g.series, &g.files, &g.tables, &g.wal,
 		&g.segments, &g.recorder, &g.events, &g.ranges, &g.median, &g.tail, &g.machineLoad, &g.cpu, &g.rate, &g.harness,
 	}
 }
@@ -118,10 +119,10 @@ func (r *run) measureNode(ctx context.Context, n *Node, at float64) error {
 	if err != nil {
 		return err
 	}
-	// The caches have limits, but may take hours to fill.
-	versions, entries := metrics["cairn_store_version_cache_bytes"], metrics["cairn_store_entry_cache_bytes"]
-	caches := versions + entries + metrics["cairn_store_memtable_bytes"] + metrics["cairn_store_block_cache_bytes"]
-	values[&g.versions], values[&g.entries] = versions/mib, entries/mib
+	// The caches and the events have limits, but may take hours to fill.
+	versions, entries, events := metrics["cairn_store_version_cache_bytes"], metrics["cairn_store_entry_cache_bytes"], metrics["cairn_events_bytes"]
+	caches := versions + entries + events + metrics["cairn_store_memtable_bytes"] + metrics["cairn_store_block_cache_bytes"]
+	values[&g.versions], values[&g.entries], values[&g.keptEvents] = versions/mib, entries/mib, events/mib
 	values[&g.resident], values[&g.heap] = metrics["process_resident_memory_bytes"]/mib, (metrics["go_gc_heap_live_bytes"]-caches)/mib
 	if metrics["go_gc_heap_live_bytes"] == 0 {
 		return errors.New("the metric go_gc_heap_live_bytes is missing")

@@ -117,6 +117,16 @@ func (l *Log) Read(f *eventpb.Filter, after uint64) (events []*eventpb.Event, ne
 	return events, next
 }
 
+// Bytes estimates the memory of the kept events. It visits all of them.
+func (l *Log) Bytes() (n int64) {
+	for _, track := range l.all() {
+		for _, e := range track {
+			n += eventOverhead + int64(len(e.Message)+len(e.Group)+len(e.Caller)+len(e.CallerAddress))
+		}
+	}
+	return n
+}
+
 func (l *Log) all() [tracks][]*eventpb.Event {
 	l.mu.Lock()
 	defer l.mu.Unlock()

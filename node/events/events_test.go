@@ -4,6 +4,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -67,6 +68,23 @@ func TestFileIsBounded(t *testing.T) {
 	l := open(path, 3)
 	if got := messages(l, nil, 0); l.files[auditTrack].records > 2*MaxEvents || got != "b"+strings.Repeat("c", MaxEvents-1) {
 		t.Errorf("got %d records and %d events (%.5s), want at most %d and the latest %d", l.files[auditTrack].records, len(got), got, 2*MaxEvents, MaxEvents)
+	}
+}
+
+// Endurance runs subtract Bytes from the heap. If it were too high, it would hide a leak.
+func TestBytesIsCloseToTheHeap(t *testing.T) {
+	heap := func() int64 {
+		var m runtime.MemStats
+		runtime.GC()
+		runtime.ReadMemStats(&m)
+		return int64(m.HeapAlloc)
+	}
+	l, before := open(filepath.Join(t.TempDir(), "events"), 1), heap()
+	for i := range MaxEvents {
+		l.Record(&eventpb.Event{Message: strings.Repeat("x", 20+i%80)})
+	}
+	if used, got := heap()-before, l.Bytes(); got < used*9/10 || got > used*11/10 {
+		t.Errorf("Bytes() = %d, want %d ± 10 %%", got, used)
 	}
 }
 

@@ -5,4 +5,6 @@ const (
 	MaxEvents = 20_000
 	// maxText limits each string of an event, because a database chooses the text of its errors.
 	maxText = 512
+	// eventOverhead is the memory of a kept event without its strings, in bytes: the struct, its place in the track, and the rounding of allocations.
+	eventOverhead = 190
 )

@@ -48,6 +48,7 @@ type Member struct {
 	LiveBytes                  int64  // size of the store without deleted and overwritten data
 	VersionCacheBytes          int64
 	EntryCacheBytes            int64
+	EventBytes                 int64
 
 	ClientLeases              int    // client leases that are anchored in ranges led here
 	LeasesExpired, LeasesKept uint64 // here, since the start

@@ -78,6 +78,7 @@ func (s *sink) store(m *Member) {
 	s.gauge("cairn_store_memtable_bytes", "Size of the memtables.", float64(st.GetMemtableBytes()))
 	s.gauge("cairn_store_version_cache_bytes", "Size of the cache of the latest versions of keys.", float64(m.VersionCacheBytes))
 	s.gauge("cairn_store_entry_cache_bytes", "Size of the cache of Raft entries for lagging followers.", float64(m.EntryCacheBytes))
+	s.gauge("cairn_events_bytes", "Memory of the events that the node keeps.", float64(m.EventBytes))
 	s.gauge("cairn_store_block_cache_bytes", "Size of the block cache.", float64(st.GetBlockCacheBytes()))
 	s.counter("cairn_snapshots_sent_total", "Range snapshots sent to other nodes.", st.GetSnapshotsSent())
 	s.counter("cairn_snapshots_failed_total", "Range snapshots that could not be sent completely.", st.GetSnapshotsFailed())
