@@ -25,6 +25,7 @@ import (
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
 
@@ -253,7 +254,7 @@ func (c *Cluster) Shard(ranges int) {
 	}
 }
 
-// AddRange creates a range. All nodes know it.
+// AddRange creates a range. All nodes know it. A range with one replica has its leader on return, so that no request to it is retried.
 func (c *Cluster) AddRange(d *metapb.RangeDescriptor) {
 	c.t.Helper()
 	for _, r := range d.Replicas {
@@ -263,6 +264,12 @@ func (c *Cluster) AddRange(d *metapb.RangeDescriptor) {
 		n.Learn(d)
 	}
 	c.Publish(d)
+	if len(d.Replicas) == 1 {
+		c.Until("the new range has a leader", func() bool {
+			st, _ := c.Nodes[base.NodeID(d.Replicas[0].NodeId)].Store.State(base.RangeID(d.RangeId))
+			return st.Role == raftgroup.Leader
+		})
+	}
 }
 
 // Encode returns the wire format of m.
