@@ -83,7 +83,7 @@ func newKeyspaceDrop(e env) *cobra.Command {
 		Use:   "drop NAME",
 		Short: "Delete a keyspace with all its data",
 		Long: `Delete a keyspace with all its data. This cannot be undone, so you have to give the name twice. If the command is interrupted, run it again.
-Nodes that are down delete their replicas when they return, unless they hold a majority of a range: start those first, or remove them for good.`,
+Nodes that are down delete their replicas when they return.`,
 		Example: `  cairn keyspace drop shards --yes-delete-all-of shards`,
 		Args:    cobra.ExactArgs(1),
 	}

@@ -139,7 +139,7 @@ func newShardGroupDrop(e env) *cobra.Command {
 		Use:   "drop NAME",
 		Short: "Delete a group of shards with all their data",
 		Long: `Delete a group of shards. Every node tells its storage to delete its copies. This cannot be undone, so you have to give the name twice. If the
-command is interrupted, run it again. If the nodes with a majority of a shard's copies are down, start them first, or remove them for good.`,
+command is interrupted, run it again. Nodes that are down delete their copies when they return.`,
 		Example: `  cairn shard-group drop orders --yes-delete-all-of orders`,
 		Args:    cobra.ExactArgs(1),
 	}

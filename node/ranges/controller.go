@@ -162,6 +162,7 @@ func (c *Controller) Start() {
 	c.wg.Go(c.watchSizes)
 	c.wg.Go(c.watchLoads)
 	c.wg.Go(c.watchLagging)
+	c.wg.Go(c.watchTombstones)
 }
 
 // Stop stops the work. The next leader completes pending steps.

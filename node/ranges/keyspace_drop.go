@@ -3,7 +3,6 @@ package ranges
 import (
 	"context"
 	"sync"
-	"sync/atomic"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
@@ -22,8 +21,10 @@ import (
 )
 
 // Drop deletes a keyspace with all data, and returns the number of its ranges. Active requests to it end with an ambiguous result. Nodes that are down
-// delete their replicas when they return, unless they hold a majority of a range: that elects a leader and publishes itself again. A missing record is no
-// reason to delete a range that works, because a recovery of `sys` can lose records.
+// delete their replicas when they return.
+//
+// If they hold a majority of a range, it elects a leader again. Drop then leaves a tombstone (see Controller.watchTombstones). A missing record is no reason
+// to delete a range that works, because a recovery of `sys` can lose records.
 func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err error) {
 	if err := systable.CheckKeyspaceName(name); err != nil {
 		return 0, err
@@ -34,26 +35,32 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	}
 	ks := base.KeyspaceID(rec.KeyspaceId)
 	gone := map[uint64]bool{}
-	var mayReturn atomic.Bool
-	if err := m.dropIndexed(ctx, ks, gone, &mayReturn); err != nil {
+	writeTombstone := sync.OnceValue(func() error {
+		var t systable.Txn
+		t.Put(systable.TombstoneKey(ks), nil)
+		_, err := t.Commit(ctx, m.cfg.Cluster)
+		return err
+	})
+	if err := m.dropIndexed(ctx, ks, gone, writeTombstone); err != nil {
 		return len(gone), err
 	}
 	for first := 0; first < rangeCount(rec.KeyspaceRecord); first += createPage {
 		for _, d := range initialRanges(rec.KeyspaceRecord, first) {
-			if !gone[d.RangeId] { // never published, or deleted by an earlier attempt
-				m.endReplicas(ctx, d, &mayReturn)
+			if gone[d.RangeId] {
+				continue
+			}
+			if err := m.endReplicas(ctx, d, writeTombstone); err != nil { // never published, or deleted by an earlier attempt
+				return len(gone), err
 			}
 		}
 	}
-	if err := m.dropIndexed(ctx, ks, gone, &mayReturn); err != nil { // those may have been published meanwhile
+	if err := m.dropIndexed(ctx, ks, gone, writeTombstone); err != nil { // those may have been published meanwhile
 		return len(gone), err
 	}
 	var t systable.Txn
 	t.At(systable.KeyspaceKey(name), rec.revision)
 	t.Delete(systable.KeyspaceKey(name))
-	if !mayReturn.Load() { // without its policy, a shard that returns would be copied to nodes without a storage agent
-		t.Delete(systable.PolicyKey(ks))
-	}
+	t.Delete(systable.PolicyKey(ks))
 	if _, err := t.Commit(ctx, m.cfg.Cluster); err != nil {
 		return len(gone), err
 	}
@@ -61,8 +68,9 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	return len(gone), nil
 }
 
-// dropIndexed deletes the replicas and the index entries of a keyspace until the index lists none, and adds the ranges to gone.
-func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone map[uint64]bool, mayReturn *atomic.Bool) error {
+// dropIndexed deletes the replicas and the index entries of a keyspace until the index lists none, and adds the ranges to gone. An entry stays until the
+// tombstone is written, if one is needed, so that an interrupted drop does not forget it.
+func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone map[uint64]bool, writeTombstone func() error) error {
 	for {
 		ds, err := m.indexed(ctx, ks)
 		if err != nil {
@@ -76,7 +84,9 @@ func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone ma
 		for _, d := range ds {
 			gone[d.RangeId] = true
 			all.Go(func() error {
-				m.endReplicas(ctx, d, mayReturn)
+				if err := m.endReplicas(ctx, d, writeTombstone); err != nil {
+					return err
+				}
 				return m.unpublish(ctx, d)
 			})
 		}
@@ -108,9 +118,8 @@ func (m *Keyspaces) markDropping(ctx context.Context, name string) (*stored, err
 	}
 }
 
-// endReplicas deletes the replicas of a range on all reachable nodes. The others find out later, unless they elect a leader first. It sets mayReturn if they
-// are enough for that.
-func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, mayReturn *atomic.Bool) {
+// endReplicas deletes the replicas of a range on all reachable nodes. It calls writeTombstone if the others are enough to elect a leader.
+func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, writeTombstone func() error) error {
 	var removed sync.Map
 	for _, err := range onEachReplica(d, func(n base.NodeID) error {
 		err := m.cfg.Cluster.RemoveReplica(ctx, n, d)
@@ -119,11 +128,12 @@ func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, 
 		}
 		return err
 	}) {
-		m.cfg.Logger.Info("cannot remove a replica of a dropped range now; its node removes it later, unless a majority of the range is down", "range", desc.Format(d), "error", err)
+		m.cfg.Logger.Info("cannot remove a replica of a dropped range now; its node removes it later", "range", desc.Format(d), "error", err)
 	}
 	if desc.HasQuorum(d, func(n base.NodeID) bool { _, ok := removed.Load(n); return !ok }) {
-		mayReturn.Store(true)
+		return writeTombstone()
 	}
+	return nil
 }
 
 func (m *Keyspaces) unpublish(ctx context.Context, d *metapb.RangeDescriptor) error {

@@ -60,7 +60,8 @@ type KeyspacesConfig struct {
 //   - Create: allocate an id; write the record (creating) with the first range's descriptor; create that range's replicas on the listed nodes, each of
 //     which checks the record first; once a leader answers, mark the record active.
 //   - Drop: mark the record (dropping), so that the name no longer resolves; delete the replicas of each indexed range; delete the index entries, then the
-//     record. A replica on a node that was down learns of it from the index and the records, like any replica that was removed from its range.
+//     record. A replica on a node that was down learns of it from the index and the records, like any replica that was removed from its range,
+//     or from a tombstone if its range still has a majority.
 //
 // Keyspaces caches names and has no other state, so all nodes can use theirs at the same time. It is safe for concurrent use.
 type Keyspaces struct {

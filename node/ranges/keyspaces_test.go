@@ -97,8 +97,10 @@ func (f *fakeCluster) Write(_ context.Context, ks base.KeyspaceID, _ []byte, cmd
 	if err := proto.Unmarshal(cmd.GetTxn(), txn); err != nil {
 		return nil, err
 	}
-	if cmp := txn.Compare[0]; at[string(cmp.Key)].GetModRevision() != cmp.GetModRevision() {
-		return &pb.TxnResponse{}, nil
+	for _, cmp := range txn.Compare {
+		if at[string(cmp.Key)].GetModRevision() != cmp.GetModRevision() {
+			return &pb.TxnResponse{}, nil
+		}
 	}
 	f.revision++
 	for _, op := range txn.Success {
@@ -462,15 +464,15 @@ func (c nodesDown) RemoveReplica(ctx context.Context, node base.NodeID, d *metap
 	return c.fakeCluster.RemoveReplica(ctx, node, d)
 }
 
-func TestDropKeepsPolicyOfShardThatMayReturn(t *testing.T) {
+func TestDropLeavesTombstoneIfAMajorityIsDown(t *testing.T) {
 	for first, want := range map[base.NodeID]int{2: 1, 3: 0} {
 		f, ctx := newFakeCluster(), t.Context()
 		_, err := f.keyspaces(3).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: 1}})
 		must(t, err)
 		_, err = NewKeyspaces(KeyspacesConfig{Cluster: nodesDown{f, first}}).Drop(ctx, "orders")
 		must(t, err)
-		if policies, err := systable.Policies(ctx, f); err != nil || len(policies) != want {
-			t.Errorf("%s to n3 are down: got policies %v, error %v; want %d", first, policies, err, want)
+		if tombstones, err := systable.Tombstones(ctx, f); err != nil || len(tombstones) != want {
+			t.Errorf("%s to n3 are down: got tombstones %v, error %v; want %d", first, tombstones, err, want)
 		}
 	}
 }

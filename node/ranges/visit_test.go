@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/load"
 	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/systable"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -193,4 +194,21 @@ func TestControllerForgetsRemovedRanges(t *testing.T) {
 		_, assigned := w.c.assignments[base.RangeDefault]
 		return !state && !lagging && !aligned && !assigned
 	})
+}
+
+// A range that was only cut off keeps its leader, and does not publish itself again. A keyspace without a record is not deleted.
+func TestPartitionedRangeIsDeletedByTombstone(t *testing.T) {
+	const dropped, other = base.RangeID(200), base.RangeID(201)
+	w := newStoppedWorld(t, Config{}, append(store.FirstDescriptors(1), store.FirstDescriptor(dropped, 100, 1), store.FirstDescriptor(other, 101, 1))...)
+	w.until("n1 leads all ranges", func() bool { leaders, _ := w.s.Leaders(); return leaders == 6 })
+	for _, d := range store.FirstDescriptors(1) {
+		must(t, w.c.publish(t.Context(), &state{}, d))
+	}
+	var txn systable.Txn
+	txn.Put(systable.TombstoneKey(100), nil)
+	_, err := txn.Commit(t.Context(), w.c.router)
+	must(t, err)
+	must(t, w.c.applyTombstones(map[base.KeyspaceID]bool{}))
+	w.until("the replica is removed", func() bool { return !w.s.Has(dropped) })
+	w.put(other, "still", "here")
 }

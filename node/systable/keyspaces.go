@@ -20,6 +20,26 @@ const keyspacePrefix = base.KeyspaceRecordPrefix
 // KeyspaceKey returns the key of a keyspace's record, a metapb.KeyspaceRecord.
 func KeyspaceKey(name string) []byte { return []byte(keyspacePrefix + name) }
 
+// tombstonePrefix is the prefix of the tombstones of keyspaces: dropped/<keyspace id>.
+const tombstonePrefix = "dropped/"
+
+// TombstoneKey returns the key that marks a keyspace as dropped, if some of its ranges may have survived. It has no value, and is never deleted.
+func TombstoneKey(ks base.KeyspaceID) []byte {
+	return binary.BigEndian.AppendUint64([]byte(tombstonePrefix), uint64(ks))
+}
+
+// Tombstones returns the keyspaces that have a tombstone.
+func Tombstones(ctx context.Context, r Reader) (out []base.KeyspaceID, err error) {
+	start, end := span(tombstonePrefix)
+	kvs, err := List(ctx, r, start, end)
+	for _, kv := range kvs {
+		if id := kv.Key[len(start):]; len(id) == 8 {
+			out = append(out, base.KeyspaceID(binary.BigEndian.Uint64(id)))
+		}
+	}
+	return out, err
+}
+
 // validName matches names that can be used in a flag, a URL and a file name.
 var validName = regexp.MustCompile(`^[a-z][a-z0-9_-]{0,62}$`)
 

@@ -1,0 +1,55 @@
+package node
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/route"
+)
+
+// The only replica of the range is down during the drop, and elects itself when it returns.
+func TestDroppedRangeDoesNotReturn(t *testing.T) {
+	c, ctx := newTestCluster(t, 3, Config{}), t.Context()
+	c.startAll()
+	c.awaitVoters()
+	keyspaces := c.nodes[0].member.Load().ranges.Keyspaces()
+	rec, err := keyspaces.Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "jobs", Placement: &metapb.PlacementPolicy{Replicas: 1}})
+	check(t, err)
+	var holder int
+	c.eventually("the range to have one replica", func() error {
+		ranges, err := keyspaces.Ranges(ctx, "jobs")
+		if err != nil || len(ranges) != 1 || len(ranges[0].Descriptor_.Replicas) != 1 {
+			return fmt.Errorf("got %v, %v", ranges, err)
+		}
+		holder = slices.IndexFunc(c.nodes, func(n *Node) bool { return uint64(n.disk.Node()) == ranges[0].Descriptor_.Replicas[0].NodeId })
+		return nil
+	})
+	c.stop(holder)
+	other := c.nodes[(holder+1)%3].member.Load()
+	c.eventually("the drop", func() error {
+		_, err := other.ranges.Keyspaces().Drop(ctx, "jobs")
+		return err
+	})
+
+	c.start(holder)
+	c.awaitReady(holder)
+	start, end := route.IndexSpan(base.KeyspaceID(rec.KeyspaceId), nil)
+	c.eventually("the range to be deleted", func() error {
+		for _, n := range c.nodes {
+			if n.member.Load().store.Has(base.RangeID(rec.First.RangeId)) {
+				return fmt.Errorf("%s has a replica", n.disk.Node())
+			}
+		}
+		resp, err := other.router.Range(ctx, base.KeyspaceMeta, &pb.RangeRequest{Key: start, RangeEnd: end})
+		if err == nil && resp.Count > 0 {
+			err = fmt.Errorf("the index has %d entries", resp.Count)
+		}
+		return err
+	})
+}
