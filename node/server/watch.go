@@ -90,36 +90,7 @@ type watchStream struct {
 	sending bool // a goroutine is sending
 	closed  bool
 	err     error
-	keys    [][]byte // start keys of the watches, if leader is set
-	weights watchWeights
-}
-
-// watchWeights remembers how much each watch of a stream counts against the caller's limit of watches: 1, or more for long keys (auth.Pass.AddWatch).
-// A request may not have a watch ID yet, so it is matched with its response by order.
-type watchWeights struct {
-	unanswered []int64
-	heavy      map[int64]int64 // by the id of a watch; others have the weight 1
-}
-
-// release follows the responses of the stream. It returns the weight of the watch that o ends, or 0.
-func (ws *watchWeights) release(o *watchhub.Out) (weight int64) {
-	refused := o.Kind == watchhub.Canceled && o.Watch == noWatch
-	switch {
-	case len(ws.unanswered) > 0 && (refused || o.Kind == watchhub.Created):
-		if weight, ws.unanswered = ws.unanswered[0], ws.unanswered[1:]; refused {
-			return weight
-		}
-		if weight > 1 {
-			if ws.heavy == nil {
-				ws.heavy = make(map[int64]int64)
-			}
-			ws.heavy[o.Watch] = weight
-		}
-	case o.Kind == watchhub.Canceled:
-		defer delete(ws.heavy, o.Watch)
-		return max(1, ws.heavy[o.Watch])
-	}
-	return 0
+	watches watchTable
 }
 
 // receive executes the client's requests until the stream ends.
@@ -135,7 +106,7 @@ func (w *watchStream) receive() error {
 			return w.stream.Context().Err()
 		case errors.Is(err, rpctypes.ErrGRPCPermissionDenied):
 			// checkedStream has refused a request to create a watch. Count it anyway, because every refusal releases a weight.
-			_ = w.count(0)
+			_ = w.count(0, nil)
 			w.refuse(rpctypes.ErrGRPCPermissionDenied)
 			continue
 		case err != nil:
@@ -183,17 +154,25 @@ func (w *watchStream) refuse(why error) {
 	w.nodeStream.Create(0, watchhub.Spec{Keyspace: w.ks, Refusal: ToStatus(why).Error()})
 }
 
-// count counts a request to create a watch against the caller's limit. Even after an error, the request must be passed to the node or refused.
-func (w *watchStream) count(keyBytes int) error {
+// count counts a request to create a watch at start against the caller's limit. Even after an error, the request must be passed to the node or refused.
+func (w *watchStream) count(keyBytes int, start []byte) error {
 	weight, err := w.pass.AddWatch(keyBytes)
+	info := watchInfo{weight: weight}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.weights.unanswered = append(w.weights.unanswered, weight)
+	if n := w.watches.keys; w.leader && start != nil && n < watchLeaderKeys && (n == 0 || w.s.cfg.splits(w.ks)) {
+		info.key = slices.Clone(start[:min(len(start), watchLeaderKeyBytes)])
+	}
+	w.watches.add(info)
 	return err
 }
 
 func (w *watchStream) create(r *pb.WatchCreateRequest) {
-	if err := cmp.Or(w.count(len(r.Key)+len(r.RangeEnd)), hideSecrets(w.ks, r.Key, &r.RangeEnd)); err != nil {
+	start := r.Key
+	if len(start) == 0 {
+		start = []byte{0} // the smallest key
+	}
+	if err := cmp.Or(w.count(len(r.Key)+len(r.RangeEnd), start), hideSecrets(w.ks, r.Key, &r.RangeEnd)); err != nil {
 		w.refuse(err)
 		return
 	}
@@ -202,24 +181,14 @@ func (w *watchStream) create(r *pb.WatchCreateRequest) {
 		return
 	}
 	spec := watchhub.Spec{
-		Keyspace: w.ks, Start: r.Key, From: base.Revision(r.StartRevision), PrevKV: r.PrevKv, Progress: r.ProgressNotify, Fragment: r.Fragment,
+		Keyspace: w.ks, Start: start, From: base.Revision(r.StartRevision), PrevKV: r.PrevKv, Progress: r.ProgressNotify, Fragment: r.Fragment,
 		NoPut: slices.Contains(r.Filters, pb.WatchCreateRequest_NOPUT), NoDelete: slices.Contains(r.Filters, pb.WatchCreateRequest_NODELETE),
-	}
-	if len(spec.Start) == 0 {
-		spec.Start = []byte{0} // the smallest key
 	}
 	switch {
 	case len(r.RangeEnd) == 0:
 		spec.End = append(slices.Clone(spec.Start), 0)
 	case len(r.RangeEnd) > 1 || r.RangeEnd[0] != 0:
 		spec.End = r.RangeEnd
-	}
-	if w.leader {
-		w.mu.Lock()
-		if len(w.keys) < watchLeaderKeys && (len(w.keys) == 0 || w.s.cfg.splits(w.ks)) {
-			w.keys = append(w.keys, slices.Clone(spec.Start[:min(len(spec.Start), watchLeaderKeyBytes)]))
-		}
-		w.mu.Unlock()
 	}
 	w.nodeStream.Create(r.WatchId, spec)
 }
@@ -240,7 +209,7 @@ func (w *watchStream) Outs(outs []watchhub.Out) {
 	w.queue = append(w.queue, outs...)
 	for i := range outs {
 		w.queued += outs[i].Bytes
-		if weight := w.weights.release(&outs[i]); weight > 0 {
+		if weight := w.watches.release(&outs[i]); weight > 0 {
 			w.pass.DropWatch(weight)
 		}
 	}

@@ -1,9 +1,12 @@
 package server
 
 import (
+	"maps"
+	"slices"
 	"sync"
 
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/watchhub"
 )
 
 // watchStreams tracks all watch streams of a server. They end when the node is fenced.
@@ -36,14 +39,76 @@ func (x *watchStreams) endAll(err error) {
 	}
 }
 
-// led reports whether the ranges in which a stream's watches begin have leaders.
+// watchInfo is what a stream remembers about a watch until it ends.
+type watchInfo struct {
+	weight int64  // against the caller's limit of watches: 1, or more for long keys (auth.Pass.AddWatch)
+	key    []byte // start key, if the stream requires a leader of its range
+}
+
+// watchTable holds the watches of a stream. A request may not have a watch ID yet, so it is matched with its response by order.
+type watchTable struct {
+	unanswered []watchInfo
+	created    map[int64]watchInfo // by watch ID; other watches have the weight 1 and no key
+	keys       int                 // number of watches with a key
+}
+
+// add records a request to create a watch.
+func (t *watchTable) add(info watchInfo) {
+	t.unanswered = append(t.unanswered, info)
+	if info.key != nil {
+		t.keys++
+	}
+}
+
+// release follows the responses of the stream. It returns the weight of the watch that o ends, or 0.
+func (t *watchTable) release(o *watchhub.Out) (weight int64) {
+	var ended watchInfo
+	refused := o.Kind == watchhub.Canceled && o.Watch == noWatch
+	switch {
+	case len(t.unanswered) > 0 && (refused || o.Kind == watchhub.Created):
+		info := t.unanswered[0]
+		t.unanswered = base.Without(t.unanswered, 1)
+		if refused {
+			ended = info
+		} else if info.weight > 1 || info.key != nil {
+			if t.created == nil {
+				t.created = make(map[int64]watchInfo)
+			}
+			t.created[o.Watch] = info
+		}
+	case o.Kind == watchhub.Canceled:
+		ended = t.created[o.Watch]
+		ended.weight = max(1, ended.weight)
+		delete(t.created, o.Watch)
+	}
+	if ended.key != nil {
+		t.keys--
+	}
+	return ended.weight
+}
+
+// startKeys returns the keys of all watches that have one.
+func (t *watchTable) startKeys() [][]byte {
+	keys := make([][]byte, 0, t.keys)
+	for _, info := range slices.AppendSeq(slices.Clone(t.unanswered), maps.Values(t.created)) {
+		if info.key != nil {
+			keys = append(keys, info.key)
+		}
+	}
+	return keys
+}
+
+// led reports whether the ranges in which a stream's watches begin have leaders. Without such keys, it reports whether the node knows any leader.
 func (w *watchStream) led(known map[base.KeyspaceID]bool) bool {
 	if !w.s.cfg.splits(w.ks) {
 		return w.s.firstLed(w.ks, known)
 	}
 	w.mu.Lock()
-	keys := w.keys
+	keys := w.watches.startKeys()
 	w.mu.Unlock()
+	if len(keys) == 0 {
+		return w.s.led(w.ks, nil, known)
+	}
 	for _, key := range keys {
 		if !w.s.cfg.hasLeader(w.ks, key) {
 			return false
