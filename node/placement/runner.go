@@ -38,9 +38,9 @@ type runner struct {
 	storedChanged bool                    // policies or operations
 	calls         []func(*scheduler.Scheduler)
 
-	queue      []scheduler.Action // waiting to be sent; owned by run
-	inFlight   int                // owned by run
-	nodesSetAt base.Instant       // last call of SetNodes; owned by run
+	queue      actionQueue  // waiting to be sent; owned by run
+	inFlight   int          // owned by run
+	nodesSetAt base.Instant // last call of SetNodes; owned by run
 }
 
 func newRunner(p *Placement, own *metapb.RangeDescriptor, cfg scheduler.Config) *runner {
@@ -123,7 +123,7 @@ func (r *runner) run() {
 		}
 		r.size.Store(int64(r.scheduler.Size()))
 		r.withheld.Store(int64(len(r.scheduler.Withheld())))
-		r.queue = append(r.queue, actions...)
+		r.queue.push(actions)
 		r.send()
 		if next := r.scheduler.Wake(); next == base.Never {
 			timer.Stop()
@@ -164,14 +164,9 @@ func (r *runner) refresh() error {
 
 // send starts queued actions, up to the limit of concurrent ones.
 func (r *runner) send() {
-	for len(r.queue) > 0 && r.inFlight < change.DecideAsks {
-		a := r.queue[0]
-		r.queue = r.queue[1:]
+	for r.queue.len() > 0 && r.inFlight < change.DecideAsks {
 		r.inFlight++
-		go r.carryOut(a)
-	}
-	if len(r.queue) == 0 {
-		r.queue = nil
+		go r.carryOut(r.queue.pop())
 	}
 }
 
