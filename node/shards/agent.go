@@ -32,7 +32,7 @@ type agent struct {
 	session atomic.Pointer[session] // nil while detached
 	flush   chan chan struct{}      // requests a Lend; the channel is closed after the answer
 
-	configuring sync.Mutex
+	configuring chanMutex
 	config      *agentpb.Config // of the last call of Configure
 }
 
@@ -47,7 +47,7 @@ var errNoAnswer = fmt.Errorf("no answer within %s", lending.Timeout)
 
 // newAgent returns the agent of a group. The store must not have started.
 func newAgent(g *Group, s *store.Store) (a *agent, err error) {
-	a = &agent{group: g, lender: s.NewLender(g.Name), flush: make(chan chan struct{})}
+	a = &agent{group: g, lender: s.NewLender(g.Name), flush: make(chan chan struct{}), configuring: newChanMutex()}
 	retry := backoff.Config{BaseDelay: base.RetryMin, Multiplier: 2, Jitter: 0.2, MaxDelay: base.RetryMax}
 	a.conn, err = grpc.NewClient("unix:"+g.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithUnaryInterceptor(a.inSession),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(agentMessageBytes)), grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: lending.Timeout}))

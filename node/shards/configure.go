@@ -165,3 +165,20 @@ func (a *agent) retryConfigure(s *Shards, current *session, config *agentpb.Conf
 
 // beforeSession marks a call that names its session itself.
 type beforeSession struct{ grpc.EmptyCallOption }
+
+// chanMutex is a mutex that may be held during a call. Unlike with sync.Mutex, the clock of testing/synctest advances while a goroutine waits for it.
+type chanMutex chan struct{}
+
+func newChanMutex() chanMutex { return make(chanMutex, 1) }
+
+func (m chanMutex) Lock()   { m <- struct{}{} }
+func (m chanMutex) Unlock() { <-m }
+
+func (m chanMutex) TryLock() bool {
+	select {
+	case m <- struct{}{}:
+		return true
+	default:
+		return false
+	}
+}

@@ -65,7 +65,7 @@ func attachAgain(t *testing.T, client *scriptedAgent, published func(*agent)) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
 	s := &Shards{cfg: Config{Logger: slog.New(slog.DiscardHandler)}}
-	a := &agent{group: &Group{}, client: client, config: &agentpb.Config{Version: 1}}
+	a := &agent{group: &Group{}, client: client, config: &agentpb.Config{Version: 1}, configuring: newChanMutex()}
 	a.publish(s, &session{ctx: ctx, features: []string{agentwire.FeatureConfigure}})
 	published(a)
 	s.wg.Wait()
@@ -109,4 +109,30 @@ func TestRetryOfAttachedAgentDelaysOtherCalls(t *testing.T) {
 			}
 		})
 	})
+}
+
+// TestTimeoutBehindRetryIsBusy: a call that a retry has delayed did not get its full time, so its time-out is no failure of the settings.
+func TestTimeoutBehindRetryIsBusy(t *testing.T) {
+	const timeout = 10 * time.Second
+	refuses, stuck := answer{0, codes.Unknown}, answer{time.Minute, codes.OK}
+	for name, c := range map[string]struct {
+		retry time.Duration // how long the retry takes
+		call  answer
+		busy  bool
+	}{
+		"time-out behind a retry": {timeout / 2, stuck, true},
+		"refusal behind a retry":  {timeout / 2, refuses, false},
+		"time-out after a retry":  {0, stuck, false},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			attachAgain(t, &scriptedAgent{answers: []answer{{0, codes.Unavailable}, {c.retry, codes.OK}, c.call}}, func(a *agent) {
+				time.Sleep(2 * reconfigureRetry)
+				ctx, cancel := context.WithTimeout(t.Context(), timeout)
+				defer cancel()
+				if err := a.Configure(ctx, shard.Config{Version: 2}); err == nil || errors.Is(err, shard.ErrBusy) != c.busy {
+					t.Errorf("%s: got %v, want an error that is ErrBusy: %t", name, err, c.busy)
+				}
+			})
+		})
+	}
 }
