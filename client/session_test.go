@@ -7,9 +7,11 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/test/bufconn"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -43,6 +45,10 @@ func startLeaseNode(t *testing.T, l *lessor) *leaseNode {
 	if err != nil {
 		t.Fatal(err)
 	}
+	return serveLeases(t, l, in)
+}
+
+func serveLeases(t *testing.T, l *lessor, in net.Listener) *leaseNode {
 	n := &leaseNode{lessor: l, addr: in.Addr().String(), server: grpc.NewServer()}
 	pb.RegisterLeaseServer(n.server, n)
 	done := make(chan error, 1)
@@ -176,21 +182,29 @@ func TestSessionSurvivesUnresponsiveNode(t *testing.T) {
 
 // TestNewSessionInterruptsReconnectPause: after an outage, the keeper's pause is longer than the TTL of a new session.
 func TestNewSessionInterruptsReconnectPause(t *testing.T) {
-	const failures = 7 // until the pause is base.ReconnectMax
-	l := &lessor{leases: map[int64]int64{}, ttl: 600}
-	n := startLeaseNode(t, l)
-	n.broken.Store(failures + 1) // the pause after the next failure must be short too
-	c := newClient(t, n.addr)
-	newSessions(t, c, 1)
-	eventually(t, "the longest pause", func() bool { return n.streams.Load() >= failures })
-	l.mu.Lock()
-	l.ttl = 2
-	l.mu.Unlock()
-	s := newSessions(t, c, 1)[0]
-	eventually(t, "the new session is renewed or lost", func() bool { return n.kept.Load() > 0 || s.ctx.Err() != nil })
-	if err := s.Err(); err != nil {
-		t.Errorf("got Err %v, want a renewed session", err)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		const failures = 7 // until the pause is base.ReconnectMax
+		l, in := &lessor{leases: map[int64]int64{}, ttl: 600}, bufconn.Listen(1<<16)
+		n := serveLeases(t, l, in)
+		n.broken.Store(failures + 1) // the pause after the next failure must be short too
+		dial := grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return in.DialContext(ctx) })
+		c, err := New(Config{Endpoints: []string{"127.0.0.1:1"}, DialOptions: []grpc.DialOption{dial}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		old := newSessions(t, c, 1)[0]
+		defer func() { _ = c.Close(); <-old.Done() }() // the clock stops when the test returns, so the keeper must end before
+		eventually(t, "the longest pause", func() bool { return n.streams.Load() >= failures })
+		synctest.Wait()
+		l.mu.Lock()
+		l.ttl = 2
+		l.mu.Unlock()
+		s := newSessions(t, c, 1)[0]
+		eventually(t, "the new session is renewed or lost", func() bool { return n.kept.Load() > 0 || s.ctx.Err() != nil })
+		if err := s.Err(); err != nil {
+			t.Errorf("got Err %v, want a renewed session", err)
+		}
+	})
 }
 
 // TestSessionLostBeforeLeaseExpires covers nodes that do not respond, nodes that stopped, and a closed client.
