@@ -55,11 +55,15 @@ func (s *electionService) Campaign(ctx context.Context, req *electionpb.Campaign
 	}
 	c := s.queue(ctx, req.Name, lease)
 	header, was, owns, err := c.enqueue(ctx, req.Value)
-	if err == nil && was != nil && !bytes.Equal(was.Value, req.Value) {
-		header, err = c.proclaim(ctx, req.Value)
-	}
 	if err == nil && !owns {
 		header, err = c.waitOwned(ctx)
+	}
+	if err == nil && was != nil {
+		if bytes.Equal(was.Value, req.Value) {
+			header, err = c.adopt(ctx, was)
+		} else {
+			header, err = c.proclaim(ctx, req.Value) // adopts the key too, so it must follow the wait
+		}
 	}
 	if err != nil {
 		return nil, err

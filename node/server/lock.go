@@ -25,9 +25,12 @@ func (s *lockService) Lock(ctx context.Context, req *lockpb.LockRequest) (*lockp
 		return nil, err
 	}
 	c := s.queue(ctx, req.Name, lease)
-	header, _, owns, err := c.enqueue(ctx, nil)
+	header, was, owns, err := c.enqueue(ctx, nil)
 	if err == nil && !owns {
 		header, err = c.waitOwned(ctx)
+	}
+	if err == nil && was != nil {
+		header, err = c.adopt(ctx, was)
 	}
 	if err != nil {
 		return nil, err

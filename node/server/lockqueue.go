@@ -19,6 +19,9 @@ import (
 //
 // The create revision of the owner's key is its fencing token: later owners have higher ones. That holds in several ranges too, because the
 // transaction that writes the key also reads the prefix, so its revision is above those of all ranges of the queue.
+//
+// Calls with the same lease share a key, and the call that created it may fail long after its retry has succeeded. So the creator deletes the key only
+// at version 1, and any other call succeeds only at a later version (adopt).
 type lockQueue struct {
 	kv *kvService
 	ks base.KeyspaceID
@@ -113,16 +116,35 @@ func (c *lockQueue) wait(ctx context.Context) error {
 	}
 }
 
-// waitOwned waits until the key owns, and returns the header of a read that confirms it. On an error, it deletes the key if this call created it,
-// even if the client has gone.
+// waitOwned waits until the key owns, and returns the header of a read that confirms it. On an error, it deletes the key if this call created it
+// and no other has adopted it, even if the client has gone.
 func (c *lockQueue) waitOwned(ctx context.Context) (h *pb.ResponseHeader, err error) {
 	if err = c.wait(ctx); err == nil {
 		h, err = c.readOwned(ctx) // the lease may have expired meanwhile
 	}
 	if err != nil && c.created {
-		_, _ = c.resign(context.WithoutCancel(ctx)) // on failure the key is deleted with its lease
+		// On failure the key is deleted with its lease.
+		_, _ = c.kv.txnWithin(context.WithoutCancel(ctx), &pb.TxnRequest{Compare: c.unadopted(), Success: []*pb.RequestOp{opDelete(c.key)}})
 	}
 	return h, err
+}
+
+// unadopted returns comparisons that succeed if the key is still the same, and was not written since its creation.
+func (c *lockQueue) unadopted() []*pb.Compare {
+	return []*pb.Compare{
+		c.compareCreated(pb.Compare_EQUAL, c.createRev),
+		{Result: pb.Compare_EQUAL, Target: pb.Compare_VERSION, Key: c.key, TargetUnion: &pb.Compare_Version{Version: 1}},
+	}
+}
+
+// adopt writes a key that another call created once more, with the same value, so that a failure of that call no longer deletes it. The key must own:
+// if a waiting call adopted it and then failed too, no call would delete it.
+func (c *lockQueue) adopt(ctx context.Context, was *mvccpb.KeyValue) (*pb.ResponseHeader, error) {
+	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{Compare: c.unadopted(), Success: []*pb.RequestOp{opPut(&pb.PutRequest{Key: c.key, Value: was.Value, Lease: c.lease})}})
+	if err != nil || resp.Succeeded {
+		return resp.GetHeader(), err
+	}
+	return c.readOwned(ctx) // adopted already, or deleted
 }
 
 // resign deletes the key if it is still the same.
