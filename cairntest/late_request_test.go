@@ -20,11 +20,16 @@ import (
 // delayer captures one write of a client and reports it lost, so that a test can deliver it later.
 type delayer struct {
 	onCapture atomic.Pointer[func()] // if set, the next write is captured
+	skip      atomic.Int32           // writes that pass before the capture
+	failure   error                  // of the captured write
 	deliver   func(context.Context) error
 }
 
+// errGiveUp is a failure that the client does not repeat. It stands for a RequestTimeout without a response, for which a test would have to wait.
+var errGiveUp = status.Error(codes.FailedPrecondition, "injected")
+
 func startWithDelayer(t *testing.T) (*client.Client, *delayer) {
-	d := new(delayer)
+	d := &delayer{failure: status.Error(codes.Unavailable, "connection lost")}
 	c, err := client.New(client.Config{Endpoints: cairntest.Start(t, 1).Endpoints(), DialOptions: []grpc.DialOption{grpc.WithChainUnaryInterceptor(d.intercept)}})
 	if err != nil {
 		t.Fatal(err)
@@ -39,6 +44,9 @@ func (d *delayer) intercept(ctx context.Context, method string, req, reply any, 
 	if method != pb.KV_Txn_FullMethodName && method != pb.KV_DeleteRange_FullMethodName {
 		return invoke(ctx, method, req, reply, cc, opts...)
 	}
+	if d.skip.Add(-1) >= 0 {
+		return invoke(ctx, method, req, reply, cc, opts...)
+	}
 	then := d.onCapture.Swap(nil)
 	if then == nil {
 		return invoke(ctx, method, req, reply, cc, opts...)
@@ -50,7 +58,7 @@ func (d *delayer) intercept(ctx context.Context, method string, req, reply any, 
 		return err
 	}
 	(*then)()
-	return status.Error(codes.Unavailable, "connection lost")
+	return d.failure
 }
 
 func TestLateUnlockKeepsNextLockOfSession(t *testing.T) {
@@ -73,6 +81,52 @@ func TestLateUnlockKeepsNextLockOfSession(t *testing.T) {
 	if _, held, err := mustSession(t, ctx, c).Mutex("m").TryLock(ctx); err != nil || held {
 		t.Errorf("TryLock of a held lock: held %v, %v; want false", held, err)
 	}
+}
+
+// The deletion of a failed call arrives after the session has locked again, with another Mutex.
+func TestLateDeletionKeepsLockOfRetry(t *testing.T) {
+	ctx := testContext(t)
+	c, d := startWithDelayer(t)
+	d.failure = errGiveUp
+	s := mustSession(t, ctx, c)
+	retry := func(t *testing.T, name string) {
+		m := s.Mutex(name)
+		if _, err := m.Lock(ctx); err != nil {
+			t.Fatal(err)
+		}
+		if err := d.deliver(ctx); err != nil {
+			t.Fatal(err)
+		}
+		if r, err := c.Txn(ctx, client.Txn{If: client.If(m.Held())}); err != nil || !r.Succeeded {
+			t.Errorf("Held after the late deletion: got %+v, %v; want success", r, err)
+		}
+	}
+	t.Run("Unlock", func(t *testing.T) {
+		m := s.Mutex("unlock")
+		if _, err := m.Lock(ctx); err != nil {
+			t.Fatal(err)
+		}
+		d.captureNext(func() {})
+		if err := m.Unlock(ctx); err == nil {
+			t.Fatal("Unlock without a response: got no error")
+		}
+		retry(t, "unlock")
+	})
+	t.Run("TryLock", func(t *testing.T) {
+		owner := mustSession(t, ctx, c).Mutex("try")
+		if _, err := owner.Lock(ctx); err != nil {
+			t.Fatal(err)
+		}
+		d.skip.Store(1) // the request that enters the queue
+		d.captureNext(func() {})
+		if _, _, err := s.Mutex("try").TryLock(ctx); err == nil {
+			t.Fatal("TryLock without a response to its clean-up: got no error")
+		}
+		if err := owner.Unlock(ctx); err != nil {
+			t.Fatal(err)
+		}
+		retry(t, "try")
+	})
 }
 
 // The Mutex has the token of its previous Lock, and never learns the new one.

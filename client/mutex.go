@@ -35,8 +35,8 @@ func (m *Mutex) TryLock(ctx context.Context) (token int64, held bool, err error)
 	return token, err == nil, err
 }
 
-// Unlock releases the lock that this Mutex holds. It is safe to repeat. A failed Unlock may still take effect later: repeat it until it succeeds before
-// the session locks again, or close the session.
+// Unlock releases the lock that this Mutex holds. It is safe to repeat. After an error, the session may or may not hold the lock: repeat
+// Unlock, or close the session. A late request of Unlock never releases a lock that the session has acquired since.
 func (m *Mutex) Unlock(ctx context.Context) error { return m.leave(ctx) }
 
 var errHeld = errors.New("lock held by another session")
@@ -107,6 +107,11 @@ func (c *contender) enter(ctx context.Context, qk *queueKey, value []byte) (firs
 		return false, err
 	}
 	defer qk.unlock()
+	if qk.deleting {
+		if err := c.remove(ctx, qk); err != nil {
+			return false, err
+		}
+	}
 	var r *TxnResult
 	err = c.s.kv.c.repeat(ctx, func(ctx context.Context) (err error) {
 		r, err = c.s.kv.Txn(ctx, Txn{
@@ -188,7 +193,14 @@ func (c *contender) leave(ctx context.Context) error {
 	if c.s.shared(qk) {
 		return nil
 	}
-	return c.s.kv.c.repeat(ctx, c.deleteKey)
+	return c.remove(ctx, qk)
+}
+
+// remove deletes the session's key, and records whether that is still to be done. The caller has locked qk.
+func (c *contender) remove(ctx context.Context, qk *queueKey) error {
+	err := c.s.kv.c.repeat(ctx, c.deleteKey)
+	qk.deleting = err != nil
+	return err
 }
 
 // deleteKey deletes the session's key. Each request names a create revision, so that it cannot delete the key of a later acquire if it arrives late.

@@ -7,6 +7,10 @@ import "context"
 type queueKey struct {
 	claims map[*contender]struct{} // contenders that wait for or hold ownership; guarded by Session.mu
 	busy   chan struct{}           // capacity 1: full while a contender creates or deletes the key
+
+	// deleting is set if a deletion has failed, and may still take effect. No contender may use the key until another deletion has succeeded. Only
+	// a contender that has a claim and has filled busy writes it.
+	deleting bool
 }
 
 // lock excludes other contenders from creating or deleting the key.
@@ -47,7 +51,7 @@ func (s *Session) release(c *contender) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	qk := s.queued[c.prefix]
-	if delete(qk.claims, c); len(qk.claims) == 0 {
+	if delete(qk.claims, c); len(qk.claims) == 0 && !qk.deleting {
 		delete(s.queued, c.prefix)
 	}
 }
