@@ -77,7 +77,8 @@ type Config struct {
 	StoreDir string
 	Host     string // advertised
 	Exposed  bool   // other machines can reach the node
-	// New is set if the store has not been in a running cluster yet. Only then do the options decide whether it is secure.
+	// New is set if the store has not been in a running cluster yet. Only then do the options decide whether it is secure. A restored store is
+	// new, but stays secure once it has keys.
 	New      bool
 	Identity func() *metapb.StoreIdentity
 	Registry Registry

@@ -47,6 +47,8 @@ type view struct {
 	state  *trustpb.NodeState
 	tokens []*trustpb.TokenRecord
 	files  files
+	// lostRemovals is the number of removed nodes in the registry that tokens do not count. See Authority.lostRemovals.
+	lostRemovals uint32
 
 	// The rest is derived, and is zero while the node has no keys.
 	key         *ecdsa.PrivateKey
@@ -81,7 +83,9 @@ func Open(cfg Config) (*Credentials, error) {
 		case !cfg.New:
 			return nil
 		case !cfg.WantsTLS(cfg.Exposed):
-			v.state.Reset() // an earlier start may have had other options
+			if c.self() == 0 { // a restored store keeps its keys: its first start may have sealed a CA's key with them
+				v.state.Reset() // an earlier start may have had other options
+			}
 			return nil
 		}
 		v.state.Secure = true
@@ -161,7 +165,7 @@ func (c *Credentials) change(modify func(*view) error) error {
 	c.changing.Lock()
 	defer c.changing.Unlock()
 	old := c.view.Load()
-	v := &view{state: proto.CloneOf(old.state), tokens: old.tokens, files: old.files}
+	v := &view{state: proto.CloneOf(old.state), tokens: old.tokens, files: old.files, lostRemovals: old.lostRemovals}
 	if err := modify(v); err != nil {
 		return err
 	}

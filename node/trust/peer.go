@@ -76,11 +76,12 @@ func (c *Credentials) tokens(ended bool) (valid []pki.Token) {
 	if c.self() == 0 {
 		return []pki.Token{c.token}
 	}
+	v := c.view.Load()
 	var removed uint32
 	if !ended {
-		removed = removedNodes(c.cfg.Registry.Nodes())
+		removed = removedNodes(c.cfg.Registry.Nodes()) - v.lostRemovals // the registry never forgets a removal
 	}
-	for _, t := range c.view.Load().tokens {
+	for _, t := range v.tokens {
 		if isOpen(t, removed, c.cfg.Now()) {
 			valid = append(valid, pki.Token{ID: t.Id, Secret: t.Secret})
 		}

@@ -111,15 +111,21 @@ func (a *Authority) apply(ctx context.Context, r *trustpb.TrustRecord) error {
 	if err != nil {
 		return err
 	}
+	lost, err := a.lostRemovals(ctx, tokens)
+	if err != nil {
+		return err
+	}
 	public := proto.CloneOf(r)
 	public.SealedKeys = nil
 	old := a.creds.view.Load()
-	if proto.Equal(old.state.Trust, public) && slices.EqualFunc(old.tokens, tokens, func(x, y *trustpb.TokenRecord) bool { return proto.Equal(x, y) }) {
+	sameTokens := slices.EqualFunc(old.tokens, tokens, func(x, y *trustpb.TokenRecord) bool { return proto.Equal(x, y) })
+	if proto.Equal(old.state.Trust, public) && sameTokens && old.lostRemovals == lost {
 		return nil
 	}
 	defer a.creds.review()
 	return a.creds.change(func(v *view) error {
-		v.tokens, v.state.Trust, v.state.Secure = tokens, public, v.state.Secure || r.AllNodesReady
+		v.tokens, v.lostRemovals = tokens, lost
+		v.state.Trust, v.state.Secure = public, v.state.Secure || r.AllNodesReady
 		return ensureKeys(v.state)
 	})
 }

@@ -37,6 +37,25 @@ func isOpen(t *trustpb.TokenRecord, removedNodes uint32, now time.Time) bool {
 	return now.UnixMicro() < t.ExpiresUnixMicros && removedNodes <= t.RemovedNodes
 }
 
+// lostRemovals returns the number of removals that this node knows of, but `sys` does not, because it was recovered from a replica that had missed
+// them. Tokens count only those in `sys`. It returns 0 without a read if the removals end none of the tokens.
+func (a *Authority) lostRemovals(ctx context.Context, tokens []*trustpb.TokenRecord) (uint32, error) {
+	known := slices.Clone(a.creds.cfg.Registry.Nodes()) // before the read, so that a concurrent removal does not count as lost
+	removed := removedNodes(known)
+	if !slices.ContainsFunc(tokens, func(t *trustpb.TokenRecord) bool { return t.RemovedNodes < removed }) {
+		return 0, nil
+	}
+	nodes, err := systable.Nodes(ctx, a.cluster)
+	if err != nil {
+		return 0, err
+	}
+	recorded := make(map[uint64]bool)
+	for _, n := range nodes {
+		recorded[n.NodeId] = liveness.IsFinal(n.State)
+	}
+	return removedNodes(slices.DeleteFunc(known, func(n *metapb.NodeRecord) bool { return recorded[n.NodeId] })), nil
+}
+
 func (a *Authority) putFounderToken(txn *systable.Txn) error {
 	t, cfg := a.creds.token, &a.creds.cfg
 	txn.PutMessage(systable.TokenKey(t.ID), &trustpb.TokenRecord{
