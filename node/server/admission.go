@@ -66,7 +66,7 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 	if openMethod(method) {
 		return nil
 	}
-	if s.cfg.node() == nil {
+	if s.services.node() == nil {
 		if err := s.awaitMember(ctx, method); err != nil {
 			return err
 		}
@@ -74,7 +74,7 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 	if !fencedMethod(method) {
 		return nil
 	}
-	err := s.cfg.node().Members.MayServe()
+	err := s.services.node().Members.MayServe()
 	if err == nil {
 		return nil
 	}
@@ -83,7 +83,7 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, fenceWait)
 	defer cancel()
-	return s.cfg.node().Members.AwaitService(ctx)
+	return s.services.node().Members.AwaitService(ctx)
 }
 
 // awaitMember returns nil once the node is in a cluster. Requests of clients and operators wait up to joinWait for a node that is joining. Other
@@ -94,19 +94,19 @@ func (s *Server) awaitMember(ctx context.Context, method string) error {
 	if own || !fencedMethod(method) && !operatorMethod(method) {
 		patience = 0
 	}
-	why := s.cfg.Bootstrap.NotMember()
+	why := s.services.Bootstrap.NotMember()
 	if why == membership.ErrNotInitialised || patience == 0 {
 		return why
 	}
 	timer := time.NewTimer(patience)
 	defer timer.Stop()
 	select {
-	case <-s.cfg.provided:
+	case <-s.services.provided:
 		return nil
 	case <-timer.C:
 	case <-ctx.Done():
 	}
-	return s.cfg.Bootstrap.NotMember()
+	return s.services.Bootstrap.NotMember()
 }
 
 // operatorMethod reports whether a method that works on a fenced node is called by operators, not by other nodes.
@@ -187,7 +187,7 @@ func (s *Server) limit(ctx context.Context, pass *auth.Pass, began time.Time, ha
 		defer release()
 	} else if _, limited := ctx.Deadline(); clientRequest(method) && !unbounded(method) && !(limited && manyRanges(method)) {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithDeadlineCause(ctx, began.Add(s.cfg.RequestTimeout), errServerTimeout)
+		ctx, cancel = context.WithDeadlineCause(ctx, began.Add(s.services.RequestTimeout), errServerTimeout)
 		defer cancel()
 	}
 	resp, err := handler(ctx, req)
@@ -199,7 +199,7 @@ func (s *Server) limit(ctx context.Context, pass *auth.Pass, began time.Time, ha
 
 // release adds the route to the outcome of a handler, and checks that the caller may see the response.
 func (s *Server) release(ctx context.Context, pass *auth.Pass, resp any, err error) error {
-	if s.cfg.setRouteTrailer(ctx, pass.Request); err != nil {
+	if s.services.setRouteTrailer(ctx, pass.Request); err != nil {
 		return err
 	}
 	return pass.Release(ctx, resp)

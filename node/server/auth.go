@@ -20,27 +20,27 @@ import (
 // authService implements etcd's Auth service on the users and roles of each request's keyspace.
 type authService struct {
 	pb.UnimplementedAuthServer
-	cfg *services
+	services *services
 }
 
 // read returns the realm of the request's keyspace.
 func (s *authService) read(ctx context.Context) (auth.Realm, *pb.ResponseHeader, error) {
 	ks := passOf(ctx).Keyspace
-	r, err := s.cfg.node().Users.Realm(ctx, ks)
-	return r, s.cfg.fillHeader(ks, nil), err
+	r, err := s.services.node().Users.Realm(ctx, ks)
+	return r, s.services.fillHeader(ks, nil), err
 }
 
 // change edits the realm of the request's keyspace.
 func (s *authService) change(ctx context.Context, edit func(auth.Realm) error) (*pb.ResponseHeader, error) {
 	ks := passOf(ctx).Keyspace
-	return s.cfg.fillHeader(ks, nil), s.cfg.node().Users.Change(ctx, ks, edit)
+	return s.services.fillHeader(ks, nil), s.services.node().Users.Change(ctx, ks, edit)
 }
 
 // Authenticate returns a token for the request's keyspace. A missing keyspace is a wrong password to an anonymous caller.
 func (s *authService) Authenticate(ctx context.Context, req *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	pass := passOf(ctx)
-	name := s.cfg.keyspaceName(ctx)
-	ks, err := s.cfg.findKeyspace(ctx, name)
+	name := s.services.keyspaceName(ctx)
+	ks, err := s.services.findKeyspace(ctx, name)
 	missing := errors.As(err, new(*base.NoKeyspace)) || status.Code(err) == codes.FailedPrecondition // the latter: a shard group
 	if err != nil && (pass.Caller.Kind != caller.Anonymous || !missing) {
 		return nil, err
@@ -49,7 +49,7 @@ func (s *authService) Authenticate(ctx context.Context, req *pb.AuthenticateRequ
 	if err != nil {
 		return nil, err
 	}
-	return &pb.AuthenticateResponse{Header: s.cfg.fillHeader(ks, nil), Token: token}, nil
+	return &pb.AuthenticateResponse{Header: s.services.fillHeader(ks, nil), Token: token}, nil
 }
 
 // AuthStatus reports whether roles apply to the caller. As in etcd, the revision starts at 1.
@@ -90,7 +90,7 @@ func (s *authService) UserAdd(ctx context.Context, req *pb.AuthUserAddRequest) (
 	var password *accesspb.Password
 	if !req.Options.GetNoPassword() {
 		var err error
-		if password, err = s.cfg.Guard.NewPassword(ctx, req.Password); err != nil {
+		if password, err = s.services.Guard.NewPassword(ctx, req.Password); err != nil {
 			return nil, err
 		}
 	}
@@ -100,7 +100,7 @@ func (s *authService) UserAdd(ctx context.Context, req *pb.AuthUserAddRequest) (
 
 // UserChangePassword sets a password, which ends the user's tokens and their streams. Unlike etcd, it also gives one to a user that has none.
 func (s *authService) UserChangePassword(ctx context.Context, req *pb.AuthUserChangePasswordRequest) (*pb.AuthUserChangePasswordResponse, error) {
-	password, err := s.cfg.Guard.NewPassword(ctx, req.Password)
+	password, err := s.services.Guard.NewPassword(ctx, req.Password)
 	if err != nil {
 		return nil, err
 	}

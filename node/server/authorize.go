@@ -52,7 +52,7 @@ func (s *Server) receive(ctx context.Context, fullMethod string) error {
 	if method == nil {
 		return nil // gRPC refuses it without reading
 	}
-	done, err := s.cfg.Guard.Receive(&auth.Call{Method: method, Caller: who, Token: tokenOf(ctx)})
+	done, err := s.services.Guard.Receive(&auth.Call{Method: method, Caller: who, Token: tokenOf(ctx)})
 	if done != nil {
 		context.AfterFunc(ctx, done)
 	}
@@ -65,14 +65,14 @@ func (s *Server) screen(ctx context.Context, method string, req any) (auth.Call,
 	if err != nil {
 		return auth.Call{}, err
 	}
-	c := auth.Call{Method: methods[method], Caller: callerBehind(ctx), Request: req, Keyspaces: s.cfg}
+	c := auth.Call{Method: methods[method], Caller: callerBehind(ctx), Request: req, Keyspaces: s.services}
 	if c.Method.Etcd {
 		c.Token = tokenOf(ctx)
 	}
 	if err := c.Method.CheckSize(req); err != nil {
 		return c, err
 	}
-	return c, s.cfg.Guard.Screen(&c)
+	return c, s.services.Guard.Screen(&c)
 }
 
 // authorize admits a call, and describes it in c. The pass's End must be called. For a direct call, it returns errMustWait instead of waiting.
@@ -88,7 +88,7 @@ func (s *Server) authorize(ctx context.Context, c *auth.Call, method string, req
 	if err != nil {
 		return nil, err
 	}
-	return s.cfg.Guard.Admit(ctx, *c)
+	return s.services.Guard.Admit(ctx, *c)
 }
 
 // awaitReady returns nil when the node may answer a call, and knows the users.
@@ -96,7 +96,7 @@ func (s *Server) awaitReady(ctx context.Context, c *auth.Call) error {
 	if err := s.awaitService(ctx, c.Method.Name); err != nil {
 		return err
 	}
-	if n := s.cfg.node(); n != nil {
+	if n := s.services.node(); n != nil {
 		return n.Users.Await(ctx, c)
 	}
 	return nil
@@ -260,13 +260,13 @@ func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.H
 			r.Body = http.MaxBytesReader(w, r.Body, auth.PublicRequestBytes)
 		}
 		c := auth.Call{Method: method, Caller: caller.FromContext(r.Context()), Token: tokenOfHTTP(r)}
-		done, err := s.cfg.Guard.Receive(&c)
+		done, err := s.services.Guard.Receive(&c)
 		if done != nil {
 			defer done()
 		}
 		if err == nil && !method.Etcd && route != rest.Prefix {
 			var pass *auth.Pass
-			if pass, err = s.cfg.Guard.Admit(r.Context(), c); err == nil {
+			if pass, err = s.services.Guard.Admit(r.Context(), c); err == nil {
 				defer pass.End(nil)
 				r = r.WithContext(context.WithValue(r.Context(), passKey{}, pass))
 			}

@@ -27,8 +27,8 @@ type bundleStream struct {
 
 // Bundle sends the files of a node. Those from memory come first, so that a node with a stalled disk still delivers them.
 func (s *clusterService) Bundle(req *clusterpb.BundleRequest, stream grpc.ServerStreamingServer[clusterpb.BundleResponse]) error {
-	out, n := bundleStream{stream}, s.cfg.node()
-	if req.NodeId != 0 && base.NodeID(req.NodeId) != s.cfg.Identity().NodeID {
+	out, n := bundleStream{stream}, s.services.node()
+	if req.NodeId != 0 && base.NodeID(req.NodeId) != s.services.Identity().NodeID {
 		return s.relayBundle(req, out)
 	}
 	events, _ := n.Events.Read(&eventpb.Filter{SinceUnixMicros: req.SinceUnixMicros}, 0)
@@ -38,7 +38,7 @@ func (s *clusterService) Bundle(req *clusterpb.BundleRequest, stream grpc.Server
 	if err := n.Bundle(req.SinceUnixMicros, out.add); err != nil {
 		return err
 	}
-	st, err := s.cfg.nodeStatus(out.Context(), &clusterpb.NodeStatusRequest{Ranges: true, Shards: &clusterpb.ListShardsRequest{}})
+	st, err := s.services.nodeStatus(out.Context(), &clusterpb.NodeStatusRequest{Ranges: true, Shards: &clusterpb.ListShardsRequest{}})
 	if err != nil {
 		return err
 	}
@@ -53,12 +53,12 @@ func (s *clusterService) Bundle(req *clusterpb.BundleRequest, stream grpc.Server
 
 // relayBundle sends the files of another node. Of an older version it sends the status and the latest events, and then returns an error that says so.
 func (s *clusterService) relayBundle(req *clusterpb.BundleRequest, out bundleStream) error {
-	members := s.cfg.node().Members.Nodes()
+	members := s.services.node().Members.Nodes()
 	i := slices.IndexFunc(members, func(r *metapb.NodeRecord) bool { return r.NodeId == req.NodeId })
 	if i < 0 || len(metadata.ValueFromIncomingContext(out.Context(), hopsHeader)) > 0 { // or another node has taken the address
 		return status.Errorf(codes.NotFound, "node %s not found: list the nodes with cairn node ls", base.NodeID(req.NodeId))
 	}
-	conn, err := s.cfg.Dial(members[i].Address)
+	conn, err := s.services.Dial(members[i].Address)
 	if err != nil {
 		return err
 	}
@@ -80,7 +80,7 @@ func (s *clusterService) relayBundle(req *clusterpb.BundleRequest, out bundleStr
 }
 
 func (s *clusterService) olderBundle(ctx context.Context, n *metapb.NodeRecord, since int64, out bundleStream) error {
-	st, err := s.cfg.askNode(ctx, n, &clusterpb.NodeStatusRequest{Ranges: true, Events: &clusterpb.ListEventsRequest{Filter: &eventpb.Filter{SinceUnixMicros: since}}})
+	st, err := s.services.askNode(ctx, n, &clusterpb.NodeStatusRequest{Ranges: true, Events: &clusterpb.ListEventsRequest{Filter: &eventpb.Filter{SinceUnixMicros: since}}})
 	if err != nil {
 		return err
 	}

@@ -15,29 +15,29 @@ import (
 // clusterService implements Cairn's own Cluster service.
 type clusterService struct {
 	clusterpb.UnimplementedClusterServer
-	cfg *services
+	services *services
 }
 
 func (s *clusterService) Identity(context.Context, *clusterpb.IdentityRequest) (*clusterpb.IdentityResponse, error) {
-	id := s.cfg.Identity()
+	id := s.services.Identity()
 	return &clusterpb.IdentityResponse{ClusterId: id.ClusterID, NodeId: uint64(id.NodeID), StoreUuid: id.StoreUUID,
 		Version: id.Version, Address: id.Address, Incarnation: uint64(id.Incarnation), StartId: id.StartID}, nil
 }
 
 func (s *clusterService) Init(ctx context.Context, _ *clusterpb.InitRequest) (*clusterpb.InitResponse, error) {
-	return s.cfg.Bootstrap.Init(ctx)
+	return s.services.Bootstrap.Init(ctx)
 }
 
 func (s *clusterService) Consent(ctx context.Context, req *clusterpb.ConsentRequest) (*clusterpb.ConsentResponse, error) {
-	return s.cfg.Bootstrap.Consent(ctx, req)
+	return s.services.Bootstrap.Consent(ctx, req)
 }
 
 func (s *clusterService) Join(ctx context.Context, req *clusterpb.JoinRequest) (*clusterpb.JoinResponse, error) {
-	return s.cfg.node().Members.Join(ctx, req)
+	return s.services.node().Members.Join(ctx, req)
 }
 
 func (s *clusterService) Announce(ctx context.Context, req *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error) {
-	return s.cfg.node().Members.Announce(ctx, req)
+	return s.services.node().Members.Announce(ctx, req)
 }
 
 // Status requests the status of every node and merges the responses.
@@ -45,9 +45,9 @@ func (s *clusterService) Status(ctx context.Context, req *clusterpb.StatusReques
 	var groups []*clusterpb.ShardGroupStatus
 	var wg sync.WaitGroup
 	if req.ShardGroups {
-		wg.Go(func() { groups = s.cfg.groupStatuses(ctx) })
+		wg.Go(func() { groups = s.services.groupStatuses(ctx) })
 	}
-	resp := s.cfg.collect(ctx, req.Ranges)
+	resp := s.services.collect(ctx, req.Ranges)
 	wg.Wait()
 	resp.ShardGroups = groups
 	return resp, ctx.Err()
@@ -55,12 +55,12 @@ func (s *clusterService) Status(ctx context.Context, req *clusterpb.StatusReques
 
 // Check checks the consistency of the cluster.
 func (s *clusterService) Check(req *clusterpb.CheckRequest, out grpc.ServerStreamingServer[clusterpb.CheckResponse]) error {
-	return s.cfg.node().Maintenance.Check(out.Context(), req, s.status, out.Send)
+	return s.services.node().Maintenance.Check(out.Context(), req, s.status, out.Send)
 }
 
 // NodeStatus returns the status of this node.
 func (s *clusterService) NodeStatus(ctx context.Context, req *clusterpb.NodeStatusRequest) (*clusterpb.NodeStatusResponse, error) {
-	return s.cfg.nodeStatus(ctx, req)
+	return s.services.nodeStatus(ctx, req)
 }
 
 func (c *services) nodeStatus(ctx context.Context, req *clusterpb.NodeStatusRequest) (*clusterpb.NodeStatusResponse, error) {

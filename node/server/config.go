@@ -22,38 +22,38 @@ func (s *clusterService) SetConfig(ctx context.Context, req *clusterpb.SetConfig
 	if c := caller.FromContext(ctx); c.Kind == caller.User {
 		req.Author = c.Name
 	}
-	return s.cfg.node().Operations.SetConfig(ctx, req)
+	return s.services.node().Operations.SetConfig(ctx, req)
 }
 
 // GetConfig returns a version of a document.
 func (s *clusterService) GetConfig(ctx context.Context, req *clusterpb.GetConfigRequest) (*clusterpb.GetConfigResponse, error) {
-	return s.cfg.node().Operations.GetConfig(ctx, req)
+	return s.services.node().Operations.GetConfig(ctx, req)
 }
 
 // ListConfigs lists the documents, or the versions of one.
 func (s *clusterService) ListConfigs(ctx context.Context, req *clusterpb.ListConfigsRequest) (*clusterpb.ListConfigsResponse, error) {
-	return s.cfg.node().Operations.ListConfigs(ctx, req)
+	return s.services.node().Operations.ListConfigs(ctx, req)
 }
 
 // DeleteConfig deletes a document.
 func (s *clusterService) DeleteConfig(ctx context.Context, req *clusterpb.DeleteConfigRequest) (*clusterpb.DeleteConfigResponse, error) {
-	return &clusterpb.DeleteConfigResponse{}, s.cfg.node().Operations.DeleteConfig(ctx, req.Name, req.Force)
+	return &clusterpb.DeleteConfigResponse{}, s.services.node().Operations.DeleteConfig(ctx, req.Name, req.Force)
 }
 
 // WatchConfig streams the settings of this node.
 func (s *clusterService) WatchConfig(req *clusterpb.WatchConfigRequest, out grpc.ServerStreamingServer[clusterpb.WatchConfigResponse]) error {
-	return s.cfg.node().Delivery.Watch(out.Context(), req.Name, req.Group, out.Send)
+	return s.services.node().Delivery.Watch(out.Context(), req.Name, req.Group, out.Send)
 }
 
 // GetClusterVersion returns the finalized version.
 func (s *clusterService) GetClusterVersion(ctx context.Context, _ *clusterpb.GetClusterVersionRequest) (*clusterpb.GetClusterVersionResponse, error) {
-	v, err := s.cfg.node().Operations.ClusterVersion(ctx)
+	v, err := s.services.node().Operations.ClusterVersion(ctx)
 	return &clusterpb.GetClusterVersionResponse{Version: v.String()}, err
 }
 
 // FinalizeUpgrade raises the cluster version.
 func (s *clusterService) FinalizeUpgrade(ctx context.Context, req *clusterpb.FinalizeUpgradeRequest) (*clusterpb.FinalizeUpgradeResponse, error) {
-	previous, v, err := s.cfg.node().Operations.Finalize(ctx, req.DryRun)
+	previous, v, err := s.services.node().Operations.Finalize(ctx, req.DryRun)
 	return &clusterpb.FinalizeUpgradeResponse{Previous: previous.String(), Version: v.String()}, err
 }
 

@@ -13,9 +13,9 @@ import (
 
 // streamConsole serves the stream of the console until the server stops, or the caller loses a permission.
 func (s *Server) streamConsole(w http.ResponseWriter, r *http.Request) {
-	n := s.cfg.node()
+	n := s.services.node()
 	if n == nil {
-		http.Error(w, s.cfg.Bootstrap.NotMember().Error(), http.StatusServiceUnavailable)
+		http.Error(w, s.services.Bootstrap.NotMember().Error(), http.StatusServiceUnavailable)
 		return
 	}
 	pass := passOf(r.Context())
@@ -33,14 +33,14 @@ func (s *Server) streamConsole(w http.ResponseWriter, r *http.Request) {
 
 // Members returns the nodes and their health from this node's memory. Call it only after Provide.
 func (s *Server) Members() *clusterpb.ListNodesResponse {
-	resp, _ := (&clusterService{cfg: s.cfg}).ListNodes(context.Background(), &clusterpb.ListNodesRequest{Local: true}) // a local list cannot fail
+	resp, _ := (&clusterService{services: s.services}).ListNodes(context.Background(), &clusterpb.ListNodesRequest{Local: true}) // a local list cannot fail
 	return resp
 }
 
 // AskAll sends a request to all nodes, and returns by node the response, or why there is none. Call it only after Provide.
 func (s *Server) AskAll(ctx context.Context, req *clusterpb.NodeStatusRequest) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
 	responses, failures := make(map[uint64]*clusterpb.NodeStatusResponse), make(map[uint64]string)
-	for _, a := range s.cfg.askAll(ctx, req) {
+	for _, a := range s.services.askAll(ctx, req) {
 		if a.err == nil {
 			responses[a.record.NodeId] = a.status
 		} else {

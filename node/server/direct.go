@@ -66,7 +66,7 @@ func (m *directMethod) start(call front.Call) (front.Pending, error) {
 	case errMustWait:
 	case nil:
 		d.counted = m.s.counts.start(m.info.FullMethod)
-		timeout := m.s.cfg.RequestTimeout
+		timeout := m.s.services.RequestTimeout
 		if deadline, ok := call.Deadline(); ok {
 			timeout = max(0, min(timeout, deadline.Sub(d.counted.start)))
 		}
@@ -98,8 +98,8 @@ func (d *directCall) admit() (err error) {
 // KeyspaceOf implements auth.Keyspaces for the keyspaces of clients that are known without waiting. It never returns `sys`, which findKeyspace refuses,
 // so a direct read does not need hideSecrets.
 func (m *directMethod) KeyspaceOf(ctx context.Context, _ *auth.Method) (base.KeyspaceID, string, error) {
-	name := m.s.cfg.keyspaceName(ctx)
-	ks, err := m.s.cfg.findKeyspace(m.cancelled, name)
+	name := m.s.services.keyspaceName(ctx)
+	ks, err := m.s.services.findKeyspace(m.cancelled, name)
 	if err != nil {
 		return 0, "", errMustWait
 	}
@@ -141,24 +141,24 @@ func areSimple(ops []*pb.RequestOp) bool {
 
 // try starts the request of an admitted call. It returns nil if a check fails, or if the router cannot start it at once. Wait then runs the ordinary handler.
 func (d *directCall) try(timeout time.Duration, wake func()) router.Attempt {
-	cfg, ks := d.m.s.cfg, d.pass.Keyspace
+	services, ks := d.m.s.services, d.pass.Keyspace
 	if d.m.s.checkLeader(d, d.req) != nil {
 		return nil
 	}
 	switch req := d.req.(type) {
 	case *pb.RangeRequest:
 		if eval.CheckRange(req) == nil {
-			return cfg.node().Router.StartRead(ks, req, timeout, wake)
+			return services.node().Router.StartRead(ks, req, timeout, wake)
 		}
 	case *pb.PutRequest:
-		if cmd, err := cfg.putCommand(d.m.cancelled, req); err == nil {
-			return cfg.node().Router.StartWrite(ks, req.Key, cmd, timeout, wake)
+		if cmd, err := services.putCommand(d.m.cancelled, req); err == nil {
+			return services.node().Router.StartWrite(ks, req.Key, cmd, timeout, wake)
 		}
 	case *pb.TxnRequest:
-		if cmd, err := cfg.txnCommand(d.m.cancelled, req); cmd != nil {
-			return cfg.node().Router.StartWrite(ks, eval.FirstKey(req), cmd, timeout, wake)
+		if cmd, err := services.txnCommand(d.m.cancelled, req); cmd != nil {
+			return services.node().Router.StartWrite(ks, eval.FirstKey(req), cmd, timeout, wake)
 		} else if err == nil {
-			return cfg.node().Router.StartRead(ks, req, timeout, wake)
+			return services.node().Router.StartRead(ks, req, timeout, wake)
 		}
 	}
 	return nil
@@ -208,14 +208,14 @@ func (d *directCall) Wait(ctx context.Context) (resp any, err error) {
 }
 
 func (d *directCall) withHeader(resp proto.Message) proto.Message {
-	cfg, ks := d.m.s.cfg, d.pass.Keyspace
+	services, ks := d.m.s.services, d.pass.Keyspace
 	switch r := resp.(type) {
 	case *pb.RangeResponse:
-		r.Header = cfg.fillHeader(ks, r.Header)
+		r.Header = services.fillHeader(ks, r.Header)
 	case *pb.PutResponse:
-		r.Header = cfg.fillHeader(ks, r.Header)
+		r.Header = services.fillHeader(ks, r.Header)
 	case *pb.TxnResponse:
-		r.Header = cfg.fillHeader(ks, r.Header)
+		r.Header = services.fillHeader(ks, r.Header)
 	}
 	return resp
 }

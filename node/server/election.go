@@ -156,12 +156,12 @@ func (s *electionService) Observe(req *electionpb.LeaderRequest, stream grpc.Ser
 // waitForCandidate returns when a key is written under the prefix.
 func (c *lockQueue) waitForCandidate(ctx context.Context, from int64) error {
 	spec := watchhub.Spec{Keyspace: c.ks, Start: c.prefix, End: prefixEnd(c.prefix), From: base.Revision(from), NoDelete: true}
-	return ignoreCompacted(c.kv.cfg.await(ctx, spec, func(*watchhub.Out) (bool, error) { return false, nil }))
+	return ignoreCompacted(c.kv.services.await(ctx, spec, func(*watchhub.Out) (bool, error) { return false, nil }))
 }
 
 // follow sends the values of a leader until its key is deleted.
 func (c *lockQueue) follow(ctx context.Context, key []byte, from int64, send func(*pb.ResponseHeader, *mvccpb.KeyValue) error) error {
-	return ignoreCompacted(c.kv.cfg.await(ctx, keySpec(c.ks, key, from), func(o *watchhub.Out) (bool, error) {
+	return ignoreCompacted(c.kv.services.await(ctx, keySpec(c.ks, key, from), func(o *watchhub.Out) (bool, error) {
 		for _, e := range o.Events {
 			if e.Delete {
 				return false, nil
@@ -170,7 +170,7 @@ func (c *lockQueue) follow(ctx context.Context, key []byte, from int64, send fun
 			if err := proto.Unmarshal(e.Wire, ev); err != nil {
 				return false, &base.Corruption{Where: "watch event", Cause: err}
 			}
-			if err := send(c.kv.cfg.fillHeader(c.ks, &pb.ResponseHeader{Revision: int64(o.Revision)}), ev.Kv); err != nil {
+			if err := send(c.kv.services.fillHeader(c.ks, &pb.ResponseHeader{Revision: int64(o.Revision)}), ev.Kv); err != nil {
 				return false, err
 			}
 		}

@@ -15,7 +15,7 @@ import (
 func (s *clusterService) ListEvents(ctx context.Context, req *clusterpb.ListEventsRequest) (*clusterpb.ListEventsResponse, error) {
 	resp := &clusterpb.ListEventsResponse{Next: map[uint64]uint64{}}
 	maps.Copy(resp.Next, req.After)
-	for _, a := range s.cfg.askAll(ctx, &clusterpb.NodeStatusRequest{Events: req}) {
+	for _, a := range s.services.askAll(ctx, &clusterpb.NodeStatusRequest{Events: req}) {
 		if a.err != nil && !liveness.IsFinal(a.record.State) {
 			resp.Unreachable = append(resp.Unreachable, a.record.NodeId)
 		}

@@ -47,7 +47,7 @@ func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) 
 		return err
 	}
 	ctx, end := context.WithCancel(context.Background())
-	limited := http.MaxBytesHandler(h, int64(bodyBytes(s.cfg.MaxRequestBytes)))
+	limited := http.MaxBytesHandler(h, int64(bodyBytes(s.services.MaxRequestBytes)))
 	s.web = web{inner: inner, conn: conn, once: new(sync.Once), calls: newCalls(), end: end, http: &http.Server{
 		BaseContext: func(net.Listener) context.Context { return ctx },
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -62,7 +62,7 @@ func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) 
 		ReadHeaderTimeout: httpHeaderTimeout,
 		IdleTimeout:       httpIdleTimeout,
 		MaxHeaderBytes:    httpHeaderBytes,
-		ErrorLog:          slog.NewLogLogger(s.cfg.Logger.Handler(), slog.LevelDebug), // client errors
+		ErrorLog:          slog.NewLogLogger(s.services.Logger.Handler(), slog.LevelDebug), // client errors
 	}}
 	return nil
 }
@@ -78,7 +78,7 @@ func (s *Server) Serve(l net.Listener) error {
 	}
 	s.counts.registerMethods(s.Server)
 	serve := s.front.Serve
-	if s.cfg.GRPCGo {
+	if s.services.GRPCGo {
 		serve = s.Server.Serve
 	}
 	if s.web.http == nil {

@@ -99,7 +99,7 @@ func (k *keepStream) renew(ctx context.Context, ids []int64) {
 	done := make(chan struct{})
 	k.work.Go(func() error {
 		defer close(done)
-		asked, cancel := context.WithTimeoutCause(ctx, k.s.cfg.RequestTimeout, errServerTimeout)
+		asked, cancel := context.WithTimeoutCause(ctx, k.s.services.RequestTimeout, errServerTimeout)
 		defer cancel()
 		var ending []int64
 		err := k.leases.KeepAlive(asked, k.ks, ids, func(at int, kept lease.Kept) error {
@@ -128,7 +128,7 @@ func (k *keepStream) renew(ctx context.Context, ids []int64) {
 
 // answerEnded answers for an ending lease, once its outcome is known.
 func (k *keepStream) answerEnded(ctx context.Context, id int64) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, k.s.cfg.RequestTimeout, errServerTimeout)
+	ctx, cancel := context.WithTimeoutCause(ctx, k.s.services.RequestTimeout, errServerTimeout)
 	defer cancel()
 	kept, err := k.leases.AwaitEnd(ctx, k.ks, id)
 	if err != nil {

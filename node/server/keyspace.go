@@ -82,63 +82,63 @@ func portOf(a net.Addr) int {
 // CreateKeyspace creates a keyspace.
 func (s *clusterService) CreateKeyspace(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*clusterpb.CreateKeyspaceResponse, error) {
 	if req.ShardGroup != nil && req.Placement != nil {
-		if err := s.cfg.node().Operations.CheckShardGroup(ctx, req.Name, req.Placement); err != nil {
+		if err := s.services.node().Operations.CheckShardGroup(ctx, req.Name, req.Placement); err != nil {
 			return nil, err
 		}
 	}
-	rec, err := s.cfg.node().Keyspaces.Create(ctx, req)
+	rec, err := s.services.node().Keyspaces.Create(ctx, req)
 	return &clusterpb.CreateKeyspaceResponse{Keyspace: rec}, err
 }
 
 // DropKeyspace deletes a keyspace.
 func (s *clusterService) DropKeyspace(ctx context.Context, req *clusterpb.DropKeyspaceRequest) (*clusterpb.DropKeyspaceResponse, error) {
 	if !req.Force {
-		if err := s.cfg.checkUnused(ctx, req.Name); err != nil {
+		if err := s.services.checkUnused(ctx, req.Name); err != nil {
 			return nil, err
 		}
 	}
-	n, err := s.cfg.node().Keyspaces.Drop(ctx, req.Name)
+	n, err := s.services.node().Keyspaces.Drop(ctx, req.Name)
 	if err == nil {
-		_ = s.cfg.node().Users.Forget(ctx) // on failure they stay, without effect, until the next drop
+		_ = s.services.node().Users.Forget(ctx) // on failure they stay, without effect, until the next drop
 	}
 	return &clusterpb.DropKeyspaceResponse{Ranges: uint64(n)}, err
 }
 
 // ConvertKeyspace converts a single keyspace to a sharded one.
 func (s *clusterService) ConvertKeyspace(ctx context.Context, req *clusterpb.ConvertKeyspaceRequest) (*clusterpb.ConvertKeyspaceResponse, error) {
-	return &clusterpb.ConvertKeyspaceResponse{}, s.cfg.node().Keyspaces.Convert(ctx, req.Name, req.To)
+	return &clusterpb.ConvertKeyspaceResponse{}, s.services.node().Keyspaces.Convert(ctx, req.Name, req.To)
 }
 
 // ListKeyspaces lists the keyspaces created by users.
 func (s *clusterService) ListKeyspaces(ctx context.Context, _ *clusterpb.ListKeyspacesRequest) (*clusterpb.ListKeyspacesResponse, error) {
-	recs, err := s.cfg.node().Keyspaces.List(ctx)
+	recs, err := s.services.node().Keyspaces.List(ctx)
 	if err != nil {
 		return nil, err
 	}
-	conversions, err := s.cfg.node().Keyspaces.Conversions(ctx, recs)
+	conversions, err := s.services.node().Keyspaces.Conversions(ctx, recs)
 	return &clusterpb.ListKeyspacesResponse{Keyspaces: recs, Conversions: conversions}, err
 }
 
 // ListRanges lists the ranges in the range index.
 func (s *clusterService) ListRanges(ctx context.Context, req *clusterpb.ListRangesRequest) (*clusterpb.ListRangesResponse, error) {
-	ranges, err := s.cfg.node().Keyspaces.Ranges(ctx, req.Keyspace)
+	ranges, err := s.services.node().Keyspaces.Ranges(ctx, req.Keyspace)
 	return &clusterpb.ListRangesResponse{Ranges: ranges}, err
 }
 
 // SplitRange splits a range.
 func (s *clusterService) SplitRange(ctx context.Context, req *clusterpb.SplitRangeRequest) (*clusterpb.SplitRangeResponse, error) {
-	left, right, err := s.cfg.node().Keyspaces.Split(ctx, req.Keyspace, req.Key, req.DryRun)
+	left, right, err := s.services.node().Keyspaces.Split(ctx, req.Keyspace, req.Key, req.DryRun)
 	return &clusterpb.SplitRangeResponse{Left: left, Right: right}, err
 }
 
 // ChangeShard changes the settings of a shard.
 func (s *clusterService) ChangeShard(ctx context.Context, req *clusterpb.ChangeShardRequest) (*clusterpb.ChangeShardResponse, error) {
-	d, err := s.cfg.node().Keyspaces.ChangeShard(ctx, req)
+	d, err := s.services.node().Keyspaces.ChangeShard(ctx, req)
 	return &clusterpb.ChangeShardResponse{Descriptor_: d}, err
 }
 
 // MergeRange merges a range with its right neighbor.
 func (s *clusterService) MergeRange(ctx context.Context, req *clusterpb.MergeRangeRequest) (*clusterpb.MergeRangeResponse, error) {
-	merged, err := s.cfg.node().Keyspaces.Merge(ctx, req.Keyspace, req.Key, req.DryRun)
+	merged, err := s.services.node().Keyspaces.Merge(ctx, req.Keyspace, req.Key, req.DryRun)
 	return &clusterpb.MergeRangeResponse{Merged: merged}, err
 }

@@ -18,7 +18,7 @@ import (
 // kvService implements etcd's KV service on the keyspace of each request. Range, Put and Txn try the shortcut in direct.go first.
 type kvService struct {
 	pb.UnimplementedKVServer
-	cfg *services
+	services *services
 }
 
 // Range reads a key or a span.
@@ -26,30 +26,30 @@ func (s *kvService) Range(ctx context.Context, req *pb.RangeRequest) (*pb.RangeR
 	if err := eval.CheckRange(req); err != nil {
 		return nil, err
 	}
-	ks := s.cfg.keyspace(ctx)
+	ks := s.services.keyspace(ctx)
 	if err := hideSecrets(ks, req.Key, &req.RangeEnd); err != nil {
 		return nil, err
 	}
-	resp, err := s.cfg.node().Router.Range(ctx, ks, req)
+	resp, err := s.services.node().Router.Range(ctx, ks, req)
 	if err != nil {
 		return nil, err
 	}
-	resp.Header = s.cfg.fillHeader(ks, resp.Header)
+	resp.Header = s.services.fillHeader(ks, resp.Header)
 	return resp, nil
 }
 
 // Put writes a key.
 func (s *kvService) Put(ctx context.Context, req *pb.PutRequest) (*pb.PutResponse, error) {
-	cmd, err := s.cfg.putCommand(ctx, req)
+	cmd, err := s.services.putCommand(ctx, req)
 	if err != nil {
 		return nil, err
 	}
-	ks := s.cfg.keyspace(ctx)
-	resp, err := write[*pb.PutResponse](ctx, s.cfg, ks, req.Key, cmd)
+	ks := s.services.keyspace(ctx)
+	resp, err := write[*pb.PutResponse](ctx, s.services, ks, req.Key, cmd)
 	if err != nil {
 		return nil, err
 	}
-	resp.Header = s.cfg.fillHeader(ks, resp.Header)
+	resp.Header = s.services.fillHeader(ks, resp.Header)
 	return resp, nil
 }
 
@@ -70,10 +70,10 @@ func (c *services) putCommand(ctx context.Context, req *pb.PutRequest) (*kvpb.Co
 
 // DeleteRange deletes a key or a span.
 func (s *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest) (*pb.DeleteRangeResponse, error) {
-	if err := eval.CheckDeleteRange(req, s.cfg.evalLimits()); err != nil {
+	if err := eval.CheckDeleteRange(req, s.services.evalLimits()); err != nil {
 		return nil, err
 	}
-	ks, err := s.cfg.keyspaceToWrite(ctx, false)
+	ks, err := s.services.keyspaceToWrite(ctx, false)
 	if err != nil {
 		return nil, err
 	}
@@ -81,32 +81,32 @@ func (s *kvService) DeleteRange(ctx context.Context, req *pb.DeleteRangeRequest)
 	if err != nil {
 		return nil, err
 	}
-	resp, err := write[*pb.DeleteRangeResponse](ctx, s.cfg, ks, req.Key, &kvpb.Command{Body: &kvpb.Command_DeleteRange{DeleteRange: body}})
+	resp, err := write[*pb.DeleteRangeResponse](ctx, s.services, ks, req.Key, &kvpb.Command{Body: &kvpb.Command_DeleteRange{DeleteRange: body}})
 	if err != nil {
 		return nil, err
 	}
-	resp.Header = s.cfg.fillHeader(ks, resp.Header)
+	resp.Header = s.services.fillHeader(ks, resp.Header)
 	return resp, nil
 }
 
 // Txn evaluates the comparisons and executes one of the two branches. If neither branch writes, it is a read. If its keys lie in several ranges,
 // the router runs two-phase commit (node/router/txn.go).
 func (s *kvService) Txn(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse, error) {
-	cmd, err := s.cfg.txnCommand(ctx, req)
+	cmd, err := s.services.txnCommand(ctx, req)
 	if err != nil {
 		return nil, err
 	}
-	ks := s.cfg.keyspace(ctx)
+	ks := s.services.keyspace(ctx)
 	var resp *pb.TxnResponse
 	if cmd == nil {
-		resp, err = s.cfg.node().Router.ReadTxn(ctx, ks, req)
+		resp, err = s.services.node().Router.ReadTxn(ctx, ks, req)
 	} else {
-		resp, err = write[*pb.TxnResponse](ctx, s.cfg, ks, eval.FirstKey(req), cmd)
+		resp, err = write[*pb.TxnResponse](ctx, s.services, ks, eval.FirstKey(req), cmd)
 	}
 	if err != nil {
 		return nil, err
 	}
-	resp.Header = s.cfg.fillHeader(ks, resp.Header)
+	resp.Header = s.services.fillHeader(ks, resp.Header)
 	return resp, nil
 }
 
@@ -128,15 +128,15 @@ func (c *services) txnCommand(ctx context.Context, req *pb.TxnRequest) (*kvpb.Co
 
 // Compact deletes versions older than a revision.
 func (s *kvService) Compact(ctx context.Context, req *pb.CompactionRequest) (*pb.CompactionResponse, error) {
-	ks, err := s.cfg.keyspaceToWrite(ctx, false)
+	ks, err := s.services.keyspaceToWrite(ctx, false)
 	if err != nil {
 		return nil, err
 	}
-	resp, err := s.cfg.node().Router.Compact(ctx, ks, req)
+	resp, err := s.services.node().Router.Compact(ctx, ks, req)
 	if err != nil {
 		return nil, err
 	}
-	resp.Header = s.cfg.fillHeader(ks, resp.Header)
+	resp.Header = s.services.fillHeader(ks, resp.Header)
 	return resp, nil
 }
 

@@ -31,7 +31,7 @@ func (s *Server) checkLeader(ctx context.Context, req any) error {
 	if !requiresLeader(ctx) {
 		return nil
 	}
-	ks := cmp.Or(s.cfg.keyspace(ctx), base.KeyspaceDefault) // logging in is admitted without one
+	ks := cmp.Or(s.services.keyspace(ctx), base.KeyspaceDefault) // logging in is admitted without one
 	if !s.led(ks, leaderKey(req), nil) {
 		return rpctypes.ErrGRPCNoLeader
 	}
@@ -41,7 +41,7 @@ func (s *Server) checkLeader(ctx context.Context, req any) error {
 // awaitLeader refuses a new watch stream if a keyspace with one range has no leader for an election timeout. It waits because etcd's client never retries
 // that refusal, and reopens its watches just when a stopping node hands over the range.
 func (s *Server) awaitLeader(ctx context.Context, ks base.KeyspaceID) error {
-	for ticks := 0; !s.cfg.hasLeader(ks, nil); ticks++ {
+	for ticks := 0; !s.services.hasLeader(ks, nil); ticks++ {
 		if ticks == raftgroup.ElectionTicks {
 			return rpctypes.ErrGRPCNoLeader
 		}
@@ -74,7 +74,7 @@ func (s *Server) guard(ctx context.Context, req any) (guarded context.Context, r
 	if !requiresLeader(ctx) {
 		return ctx, func() {}
 	}
-	ks := s.cfg.keyspace(ctx)
+	ks := s.services.keyspace(ctx)
 	key := leaderKey(req)
 	guarded, cancel := context.WithCancelCause(ctx)
 	remove := s.guards.add(s, &guard{end: cancel, led: func(known map[base.KeyspaceID]bool) bool { return s.led(ks, key, known) }})
@@ -87,11 +87,11 @@ func (s *Server) guard(ctx context.Context, req any) (guarded context.Context, r
 // must not fail because another range has no leader. It fails only if this node knows no leader of any range that it looks at: then it is
 // cut off.
 func (s *Server) led(ks base.KeyspaceID, key []byte, known map[base.KeyspaceID]bool) bool {
-	if !s.cfg.splits(ks) {
+	if !s.services.splits(ks) {
 		return s.firstLed(ks, known)
 	}
 	if len(key) > 0 {
-		return s.cfg.hasLeader(ks, key)
+		return s.services.hasLeader(ks, key)
 	}
 	return slices.ContainsFunc([]base.KeyspaceID{ks, base.KeyspaceDefault, base.KeyspaceSys, base.KeyspaceRoot}, func(ks base.KeyspaceID) bool {
 		return s.firstLed(ks, known)
@@ -102,7 +102,7 @@ func (s *Server) led(ks base.KeyspaceID, key []byte, known map[base.KeyspaceID]b
 func (s *Server) firstLed(ks base.KeyspaceID, known map[base.KeyspaceID]bool) bool {
 	led, ok := known[ks]
 	if !ok {
-		led = s.cfg.hasLeader(ks, nil)
+		led = s.services.hasLeader(ks, nil)
 		if known != nil {
 			known[ks] = led
 		}

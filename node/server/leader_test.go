@@ -57,13 +57,13 @@ func TestHasLeader(t *testing.T) {
 	} {
 		n := newFakeNode()
 		n.location, n.healthBy, n.healthAge = c.location, c.healthBy, c.age
-		if got := newServer(t, n, Config{}).cfg.hasLeader(base.KeyspaceDefault, nil); got != c.want {
+		if got := newServer(t, n, Config{}).services.hasLeader(base.KeyspaceDefault, nil); got != c.want {
 			t.Errorf("%s: got %v, want %v", c.name, got, c.want)
 		}
 	}
 	joining := newFakeNode()
 	joining.notMember = func() error { return nil }
-	if newServer(t, joining, Config{}).cfg.hasLeader(base.KeyspaceDefault, nil) {
+	if newServer(t, joining, Config{}).services.hasLeader(base.KeyspaceDefault, nil) {
 		t.Error("node that is no member yet: got true, want false")
 	}
 }

@@ -17,16 +17,16 @@ import (
 // leaseService implements etcd's Lease service. A lease belongs to the keyspace in which it was granted.
 type leaseService struct {
 	pb.UnimplementedLeaseServer
-	cfg *services
+	services *services
 }
 
 // leases returns the leases, and the request's keyspace.
 func (s *leaseService) leases(ctx context.Context) (Leases, base.KeyspaceID) {
-	return s.cfg.node().Leases, s.cfg.keyspace(ctx)
+	return s.services.node().Leases, s.services.keyspace(ctx)
 }
 
 func (s *leaseService) header(ks base.KeyspaceID, revision int64) *pb.ResponseHeader {
-	return s.cfg.fillHeader(ks, &pb.ResponseHeader{Revision: revision})
+	return s.services.fillHeader(ks, &pb.ResponseHeader{Revision: revision})
 }
 
 // LeaseGrant grants a lease. As in etcd, a TTL too short to survive a leader change is raised.
@@ -36,7 +36,7 @@ func (s *leaseService) LeaseGrant(ctx context.Context, req *pb.LeaseGrantRequest
 		return nil, err
 	}
 	leases, ks := s.leases(ctx)
-	if err := s.cfg.node().Maintenance.Admit(ctx, true); err != nil {
+	if err := s.services.node().Maintenance.Admit(ctx, true); err != nil {
 		return nil, err // as in etcd, because the lease is stored
 	}
 	resp, err := grantLease(ctx, leases, ks, req.ID, ttl)
@@ -63,7 +63,7 @@ func grantLease(ctx context.Context, leases Leases, ks base.KeyspaceID, id, ttl 
 // LeaseRevoke revokes a lease and deletes its keys.
 func (s *leaseService) LeaseRevoke(ctx context.Context, req *pb.LeaseRevokeRequest) (*pb.LeaseRevokeResponse, error) {
 	leases, ks := s.leases(ctx)
-	if err := s.cfg.node().Maintenance.Admit(ctx, false); err != nil {
+	if err := s.services.node().Maintenance.Admit(ctx, false); err != nil {
 		return nil, err
 	}
 	revision, err := leases.Revoke(ctx, ks, req.ID)

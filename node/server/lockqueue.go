@@ -39,13 +39,13 @@ var errSessionExpired = errors.New("mutex: session is expired") // etcd's text
 // queue returns the lock queue with this name in the request's keyspace.
 func (s *queueService) queue(ctx context.Context, name []byte, lease int64) *lockQueue {
 	prefix := append(name[:len(name):len(name)], '/')
-	return &lockQueue{kv: &s.kv, ks: s.cfg.keyspace(ctx), prefix: prefix, lease: lease, key: fmt.Appendf(nil, "%s%x", prefix, lease)}
+	return &lockQueue{kv: &s.kv, ks: s.services.keyspace(ctx), prefix: prefix, lease: lease, key: fmt.Appendf(nil, "%s%x", prefix, lease)}
 }
 
 // queueService is shared by the services for locks and elections.
 type queueService struct {
-	cfg *services
-	kv  kvService
+	services *services
+	kv       kvService
 }
 
 // session returns the lease of a call. If the call names none, it grants a lease that is never kept alive.
@@ -53,7 +53,7 @@ func (s *queueService) session(ctx context.Context, lease int64) (int64, error) 
 	if lease != 0 {
 		return lease, nil
 	}
-	resp, err := (&leaseService{cfg: s.cfg}).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: orphanLeaseTTL})
+	resp, err := (&leaseService{services: s.services}).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: orphanLeaseTTL})
 	return resp.GetID(), err
 }
 
@@ -109,7 +109,7 @@ func (c *lockQueue) wait(ctx context.Context) error {
 		}
 		older := keySpec(c.ks, resp.Kvs[0].Key, resp.Header.Revision+1)
 		older.NoPut = true
-		err = c.kv.cfg.await(ctx, older, func(*watchhub.Out) (bool, error) { return false, nil })
+		err = c.kv.services.await(ctx, older, func(*watchhub.Out) (bool, error) { return false, nil })
 		if err != nil && !errors.Is(err, rpctypes.ErrGRPCCompacted) { // if compacted, read again
 			return err
 		}
@@ -173,14 +173,14 @@ func prefixEnd(prefix []byte) []byte {
 
 // txnWithin runs Txn with the time-out of a request. A call that waits for a lock has no time-out, but each of its steps has.
 func (s *kvService) txnWithin(ctx context.Context, req *pb.TxnRequest) (*pb.TxnResponse, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, s.cfg.RequestTimeout, errServerTimeout)
+	ctx, cancel := context.WithTimeoutCause(ctx, s.services.RequestTimeout, errServerTimeout)
 	defer cancel()
 	resp, err := s.Txn(ctx, req)
 	return resp, timedOut(ctx, err)
 }
 
 func (s *kvService) rangeWithin(ctx context.Context, req *pb.RangeRequest) (*pb.RangeResponse, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, s.cfg.RequestTimeout, errServerTimeout)
+	ctx, cancel := context.WithTimeoutCause(ctx, s.services.RequestTimeout, errServerTimeout)
 	defer cancel()
 	resp, err := s.Range(ctx, req)
 	return resp, timedOut(ctx, err)

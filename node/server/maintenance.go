@@ -23,22 +23,22 @@ const EtcdVersion = "3.6.0"
 // maintenanceService implements etcd's Maintenance service where Cairn has an equivalent.
 type maintenanceService struct {
 	pb.UnimplementedMaintenanceServer
-	cfg     *services
-	streams *sync.WaitGroup // handlers that may briefly outlive their streams
+	services *services
+	streams  *sync.WaitGroup // handlers that may briefly outlive their streams
 }
 
 // Status describes the first range of the request's keyspace, which is the only one of a single keyspace, from this node's replica. A node without a
 // replica still serves clients, and describes the range as its leader sees it.
 func (s *maintenanceService) Status(ctx context.Context, _ *pb.StatusRequest) (*pb.StatusResponse, error) {
-	ks := s.cfg.keyspace(ctx)
-	total, inUse := s.cfg.node().Store.DiskUsage()
-	resp := &pb.StatusResponse{Header: s.cfg.header(ctx, ks), Version: EtcdVersion, StorageVersion: EtcdVersion,
-		DbSize: total, DbSizeInUse: inUse, DbSizeQuota: s.cfg.node().Maintenance.Quota(), DowngradeInfo: &pb.DowngradeInfo{}}
+	ks := s.services.keyspace(ctx)
+	total, inUse := s.services.node().Store.DiskUsage()
+	resp := &pb.StatusResponse{Header: s.services.header(ctx, ks), Version: EtcdVersion, StorageVersion: EtcdVersion,
+		DbSize: total, DbSizeInUse: inUse, DbSizeQuota: s.services.node().Maintenance.Quota(), DowngradeInfo: &pb.DowngradeInfo{}}
 	id := base.RangeDefault
 	if ks != base.KeyspaceDefault {
-		id = base.RangeID(s.cfg.node().Router.Where(ks, nil).Range.GetRangeId())
+		id = base.RangeID(s.services.node().Router.Where(ks, nil).Range.GetRangeId())
 	}
-	replicas, err := s.cfg.node().Store.LocalReplicas(ctx, id)
+	replicas, err := s.services.node().Store.LocalReplicas(ctx, id)
 	if err != nil {
 		return nil, err
 	}
@@ -46,14 +46,14 @@ func (s *maintenanceService) Status(ctx context.Context, _ *pb.StatusRequest) (*
 	if r != nil {
 		resp.IsLearner = roleOf(r.Descriptor_, r.ReplicaId) == metapb.ReplicaRole_REPLICA_ROLE_LEARNER
 	} else {
-		r = s.cfg.remoteReplica(ctx, s.cfg.node().Router.Where(ks, nil).Range)
+		r = s.services.remoteReplica(ctx, s.services.node().Router.Where(ks, nil).Range)
 	}
 	if r != nil {
 		resp.Leader = nodeOf(r.Descriptor_, leaderOf(r))
 		resp.RaftIndex, resp.RaftTerm, resp.RaftAppliedIndex = r.Commit, r.Term, r.Applied
 		resp.Header.Revision, resp.Header.RaftTerm = r.Revision, max(resp.Header.RaftTerm, r.Term)
 	}
-	for _, a := range s.cfg.node().Maintenance.Raised() {
+	for _, a := range s.services.node().Maintenance.Raised() {
 		resp.Errors = append(resp.Errors, a.String())
 	}
 	if resp.Leader == 0 {
@@ -93,12 +93,12 @@ func (c *services) remoteReplica(ctx context.Context, r *metapb.RangeDescriptor)
 
 // MoveLeader transfers the leadership of a single keyspace's range. As in etcd, only the leader accepts it.
 func (s *maintenanceService) MoveLeader(ctx context.Context, req *pb.MoveLeaderRequest) (*pb.MoveLeaderResponse, error) {
-	ks := s.cfg.keyspace(ctx)
-	if s.cfg.splits(ks) {
+	ks := s.services.keyspace(ctx)
+	if s.services.splits(ks) {
 		return nil, status.Error(codes.FailedPrecondition,
 			"etcdserver: the keyspace is sharded, and each of its ranges has its own leader: use cairn range transfer")
 	}
-	own, w := s.cfg.Identity().NodeID, s.cfg.node().Router.Where(ks, nil)
+	own, w := s.services.Identity().NodeID, s.services.node().Router.Where(ks, nil)
 	if w.Leader != own {
 		return nil, rpctypes.ErrGRPCNotLeader
 	}
@@ -106,7 +106,7 @@ func (s *maintenanceService) MoveLeader(ctx context.Context, req *pb.MoveLeaderR
 	if desc.ReplicaOn(w.Range, to).GetRole() != metapb.ReplicaRole_REPLICA_ROLE_VOTER {
 		return nil, rpctypes.ErrGRPCBadLeaderTransferee
 	}
-	m, id := s.cfg.node().Operations, base.RangeID(w.Range.RangeId)
+	m, id := s.services.node().Operations, base.RangeID(w.Range.RangeId)
 	if _, err := m.MayTransfer(ctx, id, to); err != nil {
 		return nil, err // the target is drained
 	}
@@ -114,26 +114,26 @@ func (s *maintenanceService) MoveLeader(ctx context.Context, req *pb.MoveLeaderR
 	if to != own {
 		err = m.Transfer(ctx, id, to)
 	}
-	return &pb.MoveLeaderResponse{Header: s.cfg.header(ctx, ks)}, err
+	return &pb.MoveLeaderResponse{Header: s.services.header(ctx, ks)}, err
 }
 
 // Defragment reclaims disk space on this node. Unlike etcd's, it does not block requests.
 func (s *maintenanceService) Defragment(ctx context.Context, _ *pb.DefragmentRequest) (*pb.DefragmentResponse, error) {
-	ks := s.cfg.keyspace(ctx)
-	if err := s.cfg.node().Maintenance.Defragment(ctx, ks); err != nil {
+	ks := s.services.keyspace(ctx)
+	if err := s.services.node().Maintenance.Defragment(ctx, ks); err != nil {
 		return nil, err
 	}
-	return &pb.DefragmentResponse{Header: s.cfg.header(ctx, ks)}, nil
+	return &pb.DefragmentResponse{Header: s.services.header(ctx, ks)}, nil
 }
 
 // HashKV hashes the request's keyspace at a revision, using this node's replicas where it has them, and otherwise those of other nodes.
 func (s *maintenanceService) HashKV(ctx context.Context, req *pb.HashKVRequest) (*pb.HashKVResponse, error) {
-	ks := s.cfg.keyspace(ctx)
-	resp, err := s.cfg.node().Maintenance.HashKV(ctx, ks, req.Revision)
+	ks := s.services.keyspace(ctx)
+	resp, err := s.services.node().Maintenance.HashKV(ctx, ks, req.Revision)
 	if err != nil {
 		return nil, err
 	}
-	resp.Header = s.cfg.fillHeader(ks, resp.Header)
+	resp.Header = s.services.fillHeader(ks, resp.Header)
 	return resp, nil
 }
 
@@ -144,11 +144,11 @@ func (s *maintenanceService) Hash(context.Context, *pb.HashRequest) (*pb.HashRes
 
 // Alarm lists, raises and clears alarms, as in etcd.
 func (s *maintenanceService) Alarm(ctx context.Context, req *pb.AlarmRequest) (*pb.AlarmResponse, error) {
-	alarms, err := s.cfg.node().Maintenance.Alarm(ctx, req)
+	alarms, err := s.services.node().Maintenance.Alarm(ctx, req)
 	if err != nil {
 		return nil, err
 	}
-	return &pb.AlarmResponse{Header: s.cfg.header(ctx, base.KeyspaceDefault), Alarms: alarms}, nil
+	return &pb.AlarmResponse{Header: s.services.header(ctx, base.KeyspaceDefault), Alarms: alarms}, nil
 }
 
 // Downgrade is not supported: it prepares etcd members for an older version of etcd.

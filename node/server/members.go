@@ -20,19 +20,19 @@ import (
 // Membership changes when nodes join and leave, not through this service.
 type memberService struct {
 	pb.UnimplementedClusterServer
-	cfg *services
+	services *services
 }
 
 // MemberList lists the nodes: from `sys` for linearizable requests, otherwise as known to this node.
 func (s *memberService) MemberList(ctx context.Context, req *pb.MemberListRequest) (*pb.MemberListResponse, error) {
-	nodes := s.cfg.node().Members.Nodes()
+	nodes := s.services.node().Members.Nodes()
 	if req.Linearizable {
 		var err error
-		if nodes, err = systable.Nodes(ctx, s.cfg.node().Router); err != nil {
+		if nodes, err = systable.Nodes(ctx, s.services.node().Router); err != nil {
 			return nil, err
 		}
 	}
-	resp := &pb.MemberListResponse{Header: s.cfg.header(ctx, base.KeyspaceDefault)}
+	resp := &pb.MemberListResponse{Header: s.services.header(ctx, base.KeyspaceDefault)}
 	scheme := "https://"
 	if caller.FromContext(ctx).Kind == caller.Insecure { // etcd's client uses the URLs the way it has connected here
 		scheme = "http://"
@@ -42,7 +42,7 @@ func (s *memberService) MemberList(ctx context.Context, req *pb.MemberListReques
 			resp.Members = append(resp.Members, toMember(n, scheme))
 		}
 	}
-	if port, bound := s.cfg.boundPort(ctx); bound {
+	if port, bound := s.services.boundPort(ctx); bound {
 		useBoundPort(resp, port)
 	}
 	return resp, nil

@@ -16,18 +16,18 @@ import (
 // ListNodes lists the node records in `sys`, or those known to this node if `sys` is not readable, with the latest health report of the leader of `sys`.
 // It omits reports older than healthAge, which may be obsolete.
 func (s *clusterService) ListNodes(ctx context.Context, req *clusterpb.ListNodesRequest) (*clusterpb.ListNodesResponse, error) {
-	records, remembered := s.cfg.node().Members.Nodes(), true
+	records, remembered := s.services.node().Members.Nodes(), true
 	if !req.Local {
-		reading, cancel := context.WithTimeout(ctx, s.cfg.StatusTimeout)
+		reading, cancel := context.WithTimeout(ctx, s.services.StatusTimeout)
 		defer cancel()
-		if read, err := systable.Nodes(reading, s.cfg.node().Router); err == nil {
+		if read, err := systable.Nodes(reading, s.services.node().Router); err == nil {
 			records, remembered = read, false
 		} else if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
 	}
 	resp := &clusterpb.ListNodesResponse{Remembered: remembered}
-	healths, by, age := s.cfg.node().Members.Health()
+	healths, by, age := s.services.node().Members.Health()
 	byID := make(map[uint64]*metapb.NodeHealth, len(healths))
 	if by != 0 && age <= healthAge+reportDelay(len(healths)) {
 		resp.ToldBy = uint64(by)

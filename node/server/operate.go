@@ -21,19 +21,19 @@ import (
 
 // status returns the status of all nodes and ranges.
 func (s *clusterService) status(ctx context.Context) *clusterpb.StatusResponse {
-	return s.cfg.collect(ctx, true)
+	return s.services.collect(ctx, true)
 }
 
 // StartOperation starts an operation.
 func (s *clusterService) StartOperation(ctx context.Context, req *clusterpb.StartOperationRequest) (*clusterpb.StartOperationResponse, error) {
-	m := s.cfg.node().Operations
+	m := s.services.node().Operations
 	op, steps, err := m.Begin(ctx, req.Operation, req.DryRun)
 	return &clusterpb.StartOperationResponse{Operation: op, Steps: steps}, err
 }
 
 // ListOperations lists the active operations, all of them, or a single one.
 func (s *clusterService) ListOperations(ctx context.Context, req *clusterpb.ListOperationsRequest) (*clusterpb.ListOperationsResponse, error) {
-	m := s.cfg.node().Operations
+	m := s.services.node().Operations
 	if req.OpId != 0 {
 		op, err := m.Operation(ctx, req.OpId)
 		return &clusterpb.ListOperationsResponse{Operations: []*metapb.Operation{op}}, err
@@ -44,14 +44,14 @@ func (s *clusterService) ListOperations(ctx context.Context, req *clusterpb.List
 
 // ChangeOperation cancels, pauses or resumes an operation.
 func (s *clusterService) ChangeOperation(ctx context.Context, req *clusterpb.ChangeOperationRequest) (*clusterpb.ChangeOperationResponse, error) {
-	m := s.cfg.node().Operations
+	m := s.services.node().Operations
 	op, err := m.Change(ctx, req.OpId, req.Change, req.DryRun)
 	return &clusterpb.ChangeOperationResponse{Operation: op}, err
 }
 
 // WatchOperation sends an operation after each change. Only nodes with a replica of `sys` see the changes, so others forward the call.
 func (s *clusterService) WatchOperation(req *clusterpb.WatchOperationRequest, out grpc.ServerStreamingServer[clusterpb.WatchOperationResponse]) error {
-	m := s.cfg.node().Operations
+	m := s.services.node().Operations
 	if s.hasReplica(base.KeyspaceSys) {
 		return m.Watch(out.Context(), req.OpId, func(op *metapb.Operation) error {
 			return out.Send(&clusterpb.WatchOperationResponse{Operation: op})
@@ -79,28 +79,28 @@ func (s *clusterService) WatchOperation(req *clusterpb.WatchOperationRequest, ou
 
 // ChangeNode changes a node's record on behalf of an operator.
 func (s *clusterService) ChangeNode(ctx context.Context, req *clusterpb.ChangeNodeRequest) (*clusterpb.ChangeNodeResponse, error) {
-	m := s.cfg.node().Operations
+	m := s.services.node().Operations
 	rec, err := m.ChangeNode(ctx, req)
 	return &clusterpb.ChangeNodeResponse{Record: rec}, err
 }
 
 // GetPolicy returns the stored and the effective policy.
 func (s *clusterService) GetPolicy(ctx context.Context, req *clusterpb.GetPolicyRequest) (*clusterpb.GetPolicyResponse, error) {
-	m := s.cfg.node().Operations
+	m := s.services.node().Operations
 	stored, effective, err := m.Policy(ctx, req)
 	return &clusterpb.GetPolicyResponse{Stored: stored, Effective: effective}, err
 }
 
 // SetPolicy replaces a policy.
 func (s *clusterService) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest) (*clusterpb.SetPolicyResponse, error) {
-	m := s.cfg.node().Operations
+	m := s.services.node().Operations
 	p, warnings, err := m.SetPolicy(ctx, req)
 	return &clusterpb.SetPolicyResponse{Policy: p, Warnings: warnings}, err
 }
 
 // SafeToStop reports whether nodes can be stopped at the same time.
 func (s *clusterService) SafeToStop(ctx context.Context, req *clusterpb.SafeToStopRequest) (*clusterpb.SafeToStopResponse, error) {
-	m := s.cfg.node().Operations
+	m := s.services.node().Operations
 	return m.SafeToStop(ctx, req.NodeIds, time.Duration(min(req.HoldMicros, maxHoldMicros))*time.Microsecond)
 }
 
@@ -109,26 +109,26 @@ const maxHoldMicros = uint64(365 * 24 * time.Hour / time.Microsecond)
 
 // ExplainRange explains what the scheduler would decide for a range.
 func (s *clusterService) ExplainRange(ctx context.Context, req *clusterpb.ExplainRangeRequest) (*clusterpb.ExplainRangeResponse, error) {
-	m := s.cfg.node().Operations
+	m := s.services.node().Operations
 	e, by, err := m.Explain(ctx, base.RangeID(req.RangeId), base.NodeID(req.FromNode))
 	return &clusterpb.ExplainRangeResponse{Explanation: e, Scheduler: uint64(by)}, err
 }
 
 // WhatIf returns what the planner would do under the request's assumptions.
 func (s *clusterService) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*clusterpb.WhatIfResponse, error) {
-	return s.cfg.node().Operations.WhatIf(ctx, req)
+	return s.services.node().Operations.WhatIf(ctx, req)
 }
 
 // TransferRange transfers the leadership of a range. Only the leader's node can do it, so others forward the call.
 func (s *clusterService) TransferRange(ctx context.Context, req *clusterpb.TransferRangeRequest) (*clusterpb.TransferRangeResponse, error) {
-	m := s.cfg.node().Operations
+	m := s.services.node().Operations
 	d, err := m.MayTransfer(ctx, base.RangeID(req.RangeId), base.NodeID(req.ToNode))
 	if err != nil {
 		return nil, err
 	}
-	own := s.cfg.Identity().NodeID
+	own := s.services.Identity().NodeID
 	ks := base.KeyspaceID(d.KeyspaceId)
-	w := s.cfg.node().Router.Where(ks, d.Start)
+	w := s.services.node().Router.Where(ks, d.Start)
 	resp := &clusterpb.TransferRangeResponse{FromNode: uint64(w.Leader), ToNode: req.ToNode}
 	switch {
 	case w.Leader == own && (req.DryRun || own == base.NodeID(req.ToNode)):
@@ -145,7 +145,7 @@ func (s *clusterService) TransferRange(ctx context.Context, req *clusterpb.Trans
 
 // hasReplica reports whether this node has a replica of the first range of a keyspace.
 func (s *clusterService) hasReplica(ks base.KeyspaceID) bool {
-	return desc.ReplicaOn(s.cfg.node().Router.Where(ks, nil).Range, s.cfg.Identity().NodeID) != nil
+	return desc.ReplicaOn(s.services.node().Router.Where(ks, nil).Range, s.services.Identity().NodeID) != nil
 }
 
 // hopsHeader counts how often a request was forwarded. It needs two hops: to a node with a replica, and to the leader known there. maxHops allows a spare one.
@@ -161,13 +161,13 @@ func (s *clusterService) forward(ctx context.Context, ks base.KeyspaceID, key []
 	if h := metadata.ValueFromIncomingContext(ctx, hopsHeader); len(h) > 0 {
 		hops, _ = strconv.Atoi(h[0]) // sent by a node; an invalid value counts as 0
 	}
-	w := s.cfg.node().Router.Where(ks, key)
+	w := s.services.node().Router.Where(ks, key)
 	last := error(&base.NotLeader{Range: base.RangeID(w.Range.GetRangeId())})
 	if hops >= maxHops {
 		return last
 	}
 	ctx = metadata.AppendToOutgoingContext(ctx, hopsHeader, strconv.Itoa(hops+1))
-	own := s.cfg.Identity().NodeID
+	own := s.services.Identity().NodeID
 	nodes := []base.NodeID{w.Leader}
 	if w.Leader == 0 {
 		nodes = nil
@@ -175,13 +175,13 @@ func (s *clusterService) forward(ctx context.Context, ks base.KeyspaceID, key []
 			nodes = append(nodes, base.NodeID(r.NodeId))
 		}
 	}
-	members := s.cfg.node().Members.Nodes()
+	members := s.services.node().Members.Nodes()
 	for _, n := range nodes {
 		i := slices.IndexFunc(members, func(r *metapb.NodeRecord) bool { return base.NodeID(r.NodeId) == n })
 		if n == own || i < 0 {
 			continue
 		}
-		conn, err := s.cfg.Dial(members[i].Address)
+		conn, err := s.services.Dial(members[i].Address)
 		if err != nil {
 			last = err
 			continue

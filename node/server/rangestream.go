@@ -23,7 +23,7 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 	if err := eval.CheckRange(req); err != nil {
 		return err
 	}
-	defer s.cfg.setRouteTrailer(out.Context(), req)
+	defer s.services.setRouteTrailer(out.Context(), req)
 	if req.CountOnly || !keyOrder(req) {
 		resp, err := s.Range(out.Context(), req)
 		if err != nil {
@@ -31,7 +31,7 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 		}
 		return sendChunks(out, resp.Kvs, &pb.RangeResponse{Header: resp.Header, More: resp.More, Count: resp.Count})
 	}
-	ks := s.cfg.keyspace(out.Context())
+	ks := s.services.keyspace(out.Context())
 	if err := hideSecrets(ks, req.Key, &req.RangeEnd); err != nil {
 		return err
 	}
@@ -66,7 +66,7 @@ func (r *rangeStream) next() (bool, error) {
 		return false, err
 	}
 	if r.last == nil {
-		r.last = &pb.RangeResponse{Header: r.s.cfg.fillHeader(r.ks, resp.Header)}
+		r.last = &pb.RangeResponse{Header: r.s.services.fillHeader(r.ks, resp.Header)}
 		if r.page.Revision <= 0 {
 			r.page.Revision = resp.Header.GetRevision()
 		}
@@ -92,17 +92,17 @@ func (r *rangeStream) next() (bool, error) {
 
 // readPage reads a page with the time-out of a request.
 func (r *rangeStream) readPage() (*pb.RangeResponse, []byte, error) {
-	ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.s.cfg.RequestTimeout, errServerTimeout)
+	ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.s.services.RequestTimeout, errServerTimeout)
 	defer cancel()
-	resp, next, err := r.s.cfg.node().Router.Page(ctx, r.ks, r.page)
+	resp, next, err := r.s.services.node().Router.Page(ctx, r.ks, r.page)
 	return resp, next, timedOut(ctx, err)
 }
 
 // countRest adds the number of keys from next on.
 func (r *rangeStream) countRest(next []byte) error {
-	ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.s.cfg.RequestTimeout, errServerTimeout)
+	ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.s.services.RequestTimeout, errServerTimeout)
 	defer cancel()
-	resp, err := r.s.cfg.node().Router.Range(ctx, r.ks, &pb.RangeRequest{
+	resp, err := r.s.services.node().Router.Range(ctx, r.ks, &pb.RangeRequest{
 		Key: next, RangeEnd: r.page.RangeEnd, Revision: r.page.Revision, Serializable: r.page.Serializable, CountOnly: true,
 	})
 	r.last.Count += resp.GetCount()

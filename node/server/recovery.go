@@ -17,8 +17,8 @@ import (
 // recoveryService reads the store of one node. It works without a quorum, and on a fenced node.
 type recoveryService struct {
 	recoverypb.UnimplementedRecoveryServer
-	cfg     *services
-	streams *sync.WaitGroup
+	services *services
+	streams  *sync.WaitGroup
 }
 
 // Survey implements recoverypb.RecoveryServer.
@@ -26,7 +26,7 @@ func (s *recoveryService) Survey(req *recoverypb.SurveyRequest, out grpc.ServerS
 	if req.Address != "" {
 		return s.relaySurvey(req.Address, out)
 	}
-	survey, err := s.cfg.node().Maintenance.Survey(out.Context())
+	survey, err := s.services.node().Maintenance.Survey(out.Context())
 	if err != nil {
 		return err
 	}
@@ -43,7 +43,7 @@ func (s *recoveryService) relaySurvey(address string, out grpc.ServerStreamingSe
 	if err := membership.CheckAddress(address); err != nil {
 		return status.Error(codes.InvalidArgument, err.Error())
 	}
-	conn, err := s.cfg.Dial(address)
+	conn, err := s.services.Dial(address)
 	if err != nil {
 		return err
 	}
@@ -63,7 +63,7 @@ func (s *recoveryService) relaySurvey(address string, out grpc.ServerStreamingSe
 
 // Snapshot implements recoverypb.RecoveryServer.
 func (s *recoveryService) Snapshot(_ *recoverypb.SnapshotRequest, out grpc.ServerStreamingServer[recoverypb.SnapshotResponse]) error {
-	return streamSnapshot(out.Context(), s.streams, 0, s.cfg.node().Maintenance.SnapshotLocal, func(chunk []byte, _ int64) error {
+	return streamSnapshot(out.Context(), s.streams, 0, s.services.node().Maintenance.SnapshotLocal, func(chunk []byte, _ int64) error {
 		return out.Send(&recoverypb.SnapshotResponse{Chunk: chunk})
 	})
 }

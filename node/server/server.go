@@ -100,7 +100,7 @@ func (c *Config) Validate() error {
 type Server struct {
 	*grpc.Server               // serves the HTTP handler, and all connections if Config.GRPCGo is set
 	front        *front.Server // serves them otherwise
-	cfg          *services     // the Config, and the parts of the node
+	services     *services     // the Config, and the parts of the node
 	health       *health.Server
 	late         map[string]*lateService // by name
 	calls        *calls                  // active ones, which a stop drains
@@ -129,10 +129,10 @@ func NewServer(cfg Config) (*Server, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("server: %w", err)
 	}
-	s := &Server{cfg: &services{Config: cfg, provided: make(chan struct{})}, late: make(map[string]*lateService), health: health.NewServer(), calls: newCalls(),
+	s := &Server{services: &services{Config: cfg, provided: make(chan struct{})}, late: make(map[string]*lateService), health: health.NewServer(), calls: newCalls(),
 		ending: make(chan struct{}), door: newDoorway(cfg.Acceptor)}
 	s.methods = sync.OnceValues(s.declareMethods)
-	s.counts.record = s.cfg.recordEvent
+	s.counts.record = s.services.recordEvent
 	s.plans.New = func() any { return newPlan(&s.last) }
 	// A frame between nodes may be larger than a client's request. The handler limits the latter, so that the client gets etcd's error.
 	maxRecv := max(cfg.MaxRequestBytes, base.MaxFrameBytes) + transport.RequestOverheadBytes
@@ -177,52 +177,52 @@ func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 }
 
 func (s *Server) register() {
-	kv := &kvService{cfg: s.cfg}
+	kv := &kvService{services: s.services}
 	pb.RegisterKVServer(s, kv)
 	registerDirect(s, pb.KV_Range_FullMethodName, func() *pb.RangeRequest { return &pb.RangeRequest{} }, kv.Range)
 	registerDirect(s, pb.KV_Put_FullMethodName, func() *pb.PutRequest { return &pb.PutRequest{} }, kv.Put)
 	registerDirect(s, pb.KV_Txn_FullMethodName, func() *pb.TxnRequest { return &pb.TxnRequest{} }, kv.Txn)
-	pb.RegisterClusterServer(s, &memberService{cfg: s.cfg})
-	pb.RegisterMaintenanceServer(s, &maintenanceService{cfg: s.cfg, streams: &s.streams})
+	pb.RegisterClusterServer(s, &memberService{services: s.services})
+	pb.RegisterMaintenanceServer(s, &maintenanceService{services: s.services, streams: &s.streams})
 	pb.RegisterWatchServer(s, &watchService{s: s})
-	pb.RegisterLeaseServer(s, &leaseService{cfg: s.cfg})
-	pb.RegisterAuthServer(s, &authService{cfg: s.cfg})
-	queues := queueService{cfg: s.cfg, kv: kvService{cfg: s.cfg}}
+	pb.RegisterLeaseServer(s, &leaseService{services: s.services})
+	pb.RegisterAuthServer(s, &authService{services: s.services})
+	queues := queueService{services: s.services, kv: kvService{services: s.services}}
 	lockpb.RegisterLockServer(s, &lockService{queueService: queues})
 	electionpb.RegisterElectionServer(s, &electionService{queueService: queues})
-	clusterpb.RegisterClusterServer(s, &clusterService{cfg: s.cfg})
-	accesspb.RegisterUsersServer(s, &usersService{cfg: s.cfg})
-	recoverypb.RegisterRecoveryServer(s, &recoveryService{cfg: s.cfg, streams: &s.streams})
+	clusterpb.RegisterClusterServer(s, &clusterService{services: s.services})
+	accesspb.RegisterUsersServer(s, &usersService{services: s.services})
+	recoverypb.RegisterRecoveryServer(s, &recoveryService{services: s.services, streams: &s.streams})
 	healthpb.RegisterHealthServer(s, s.health)
 	reflection.Register(s)
 }
 
 // Provide makes the server serve from the parts of a node that is now a member of a cluster. Requests that need them waited until now (admission.go).
 func (s *Server) Provide(p Parts) {
-	s.cfg.parts.Store(&p)
-	close(s.cfg.provided)
+	s.services.parts.Store(&p)
+	close(s.services.provided)
 }
 
 // Status returns the status of all nodes and ranges. Call it only after Provide.
 func (s *Server) Status(ctx context.Context) *clusterpb.StatusResponse {
-	return s.cfg.collect(ctx, true)
+	return s.services.collect(ctx, true)
 }
 
 // AlsoServeHTTP serves HTTP on the listeners of the gRPC server. live returns an error if the process itself is unhealthy.
 func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTPHandler, err error) {
 	err = s.AlsoHTTP(func(conn *grpc.ClientConn) (http.Handler, error) {
 		h, err = NewHTTPHandler(HTTPConfig{
-			Conn: conn, Version: EtcdVersion, Live: live, Metrics: metrics, Authorize: s.authorizeHTTP, Logger: s.cfg.Logger,
-			Address:   func() string { return s.cfg.Identity().Address },
-			Member:    func() bool { return s.cfg.Identity().ClusterID != 0 },
-			HasLeader: func() bool { return s.cfg.hasLeader(base.KeyspaceDefault, nil) },
+			Conn: conn, Version: EtcdVersion, Live: live, Metrics: metrics, Authorize: s.authorizeHTTP, Logger: s.services.Logger,
+			Address:   func() string { return s.services.Identity().Address },
+			Member:    func() bool { return s.services.Identity().ClusterID != 0 },
+			HasLeader: func() bool { return s.services.hasLeader(base.KeyspaceDefault, nil) },
 			Alarms: func() []*pb.AlarmMember {
-				if n := s.cfg.node(); n != nil {
+				if n := s.services.node(); n != nil {
 					return n.Maintenance.Raised()
 				}
 				return nil
 			},
-			Keyspace: func(port int) string { return s.cfg.Bound[port] },
+			Keyspace: func(port int) string { return s.services.Bound[port] },
 			Console:  http.HandlerFunc(s.streamConsole),
 		})
 		return h, err
@@ -233,7 +233,7 @@ func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTP
 // SetServing sets whether the node serves client requests: true once the cluster has registered its start, false when it stops or is fenced. The health service
 // reports it. Fencing also ends all watches, so that their clients go to another node.
 func (s *Server) SetServing(ok bool) {
-	if n := s.cfg.node(); n != nil && !ok {
+	if n := s.services.node(); n != nil && !ok {
 		if err := n.Members.MayServe(); err != nil {
 			s.watchStreams.endAll(err)
 		}

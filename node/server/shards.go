@@ -19,7 +19,7 @@ import (
 
 // ListShards asks all nodes about their copies, because the index still names a leader that has died. It needs no quorum.
 func (s *clusterService) ListShards(ctx context.Context, req *clusterpb.ListShardsRequest) (*clusterpb.ListShardsResponse, error) {
-	records, err := s.cfg.shardGroups(ctx)
+	records, err := s.services.shardGroups(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -32,7 +32,7 @@ func (s *clusterService) ListShards(ctx context.Context, req *clusterpb.ListShar
 		return nil, &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("no shard %s/%d", rec.Name, req.First), Instead: fmt.Sprintf("the last one is %s/%d", rec.Name, total-1)}
 	}
 	req.Limit = min(req.Limit, total-req.First, maxListedShards)
-	answers := s.cfg.askAll(ctx, &clusterpb.NodeStatusRequest{Shards: req})
+	answers := s.services.askAll(ctx, &clusterpb.NodeStatusRequest{Shards: req})
 	resp := &clusterpb.ListShardsResponse{Group: groupStatus(rec, answers)}
 	for i := range req.Limit {
 		resp.Shards = append(resp.Shards, &clusterpb.ShardStatus{Shard: req.First + i})
@@ -51,7 +51,7 @@ func (s *clusterService) ListShards(ctx context.Context, req *clusterpb.ListShar
 		}
 	}
 	if slices.ContainsFunc(resp.Shards, func(st *clusterpb.ShardStatus) bool { return st.Descriptor_ == nil }) {
-		for _, d := range s.cfg.indexedShards(ctx, rec, req) {
+		for _, d := range s.services.indexedShards(ctx, rec, req) {
 			add(d)
 		}
 	}

@@ -21,12 +21,12 @@ const snapshotChunkBytes = 64 << 10
 
 // Snapshot streams a snapshot of the clients' data in the whole cluster (node/maintenance), each keyspace at one revision.
 func (s *maintenanceService) Snapshot(_ *pb.SnapshotRequest, out grpc.ServerStreamingServer[pb.SnapshotResponse]) error {
-	total, _ := s.cfg.node().Store.DiskUsage()
+	total, _ := s.services.node().Store.DiskUsage()
 	started := false
-	return streamSnapshot(out.Context(), s.streams, total, s.cfg.node().Maintenance.Snapshot, func(chunk []byte, left int64) error {
+	return streamSnapshot(out.Context(), s.streams, total, s.services.node().Maintenance.Snapshot, func(chunk []byte, left int64) error {
 		resp := &pb.SnapshotResponse{RemainingBytes: uint64(left), Blob: chunk, Version: EtcdVersion}
 		if !started {
-			resp.Header = s.cfg.fillHeader(base.KeyspaceDefault, nil)
+			resp.Header = s.services.fillHeader(base.KeyspaceDefault, nil)
 			started = true
 		}
 		return out.Send(resp)

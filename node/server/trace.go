@@ -15,7 +15,7 @@ import (
 
 // isTraced reports whether a unary call gets a span: if it has a trace header, or if traceDue.
 func (s *Server) isTraced(ctx context.Context, method string) bool {
-	if s.cfg.Tracer == nil {
+	if s.services.Tracer == nil {
 		return false
 	}
 	if firstHeader(ctx, tracing.ParentHeader) != "" {
@@ -28,7 +28,7 @@ func (s *Server) isTraced(ctx context.Context, method string) bool {
 // traceDue reports whether the next call of a method is traced even without a header, which few clients send. One is in each second, except for health
 // checks and the methods of nodes: they are called all the time, and would outnumber the rest.
 func (s *Server) traceDue(method string) bool {
-	if s.cfg.Tracer == nil {
+	if s.services.Tracer == nil {
 		return false
 	}
 	methods, _ := s.methods() // Serve has checked the error
@@ -38,7 +38,7 @@ func (s *Server) traceDue(method string) bool {
 // answerTraced answers a call within a span, which becomes an exemplar of the method's latency.
 func (s *Server) answerTraced(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
 	start := time.Now()
-	ctx, span := s.cfg.Tracer.Serve(ctx, strings.TrimPrefix(info.FullMethod, "/"), firstHeader(ctx, tracing.ParentHeader), firstHeader(ctx, tracing.StateHeader))
+	ctx, span := s.services.Tracer.Serve(ctx, strings.TrimPrefix(info.FullMethod, "/"), firstHeader(ctx, tracing.ParentHeader), firstHeader(ctx, tracing.StateHeader))
 	if parent := span.Parent(); parent != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, tracing.ParentHeader, parent) // for the handler's calls to other nodes
 	}

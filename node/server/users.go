@@ -18,7 +18,7 @@ import (
 // usersService implements Cairn's Users service.
 type usersService struct {
 	accesspb.UnimplementedUsersServer
-	cfg *services
+	services *services
 }
 
 // readWriteRole is created with all keys when it is first granted. From then on it is a role like any other.
@@ -29,7 +29,7 @@ func (s *usersService) realmOf(ctx context.Context, role, keyspace string) (base
 	if keyspace == "" && auth.IsClusterRole(role) {
 		return auth.Cluster, nil
 	}
-	return s.cfg.findKeyspace(ctx, keyspace)
+	return s.services.findKeyspace(ctx, keyspace)
 }
 
 // GrantRole implements accesspb.UsersServer.
@@ -38,7 +38,7 @@ func (s *usersService) GrantRole(ctx context.Context, req *accesspb.GrantRoleReq
 	if err != nil {
 		return nil, err
 	}
-	err = s.cfg.node().Users.Change(ctx, ks, func(r auth.Realm) error {
+	err = s.services.node().Users.Change(ctx, ks, func(r auth.Realm) error {
 		if err := r.AddUser(req.User, nil); err != nil && !errors.Is(err, rpctypes.ErrGRPCUserAlreadyExist) {
 			return err
 		}
@@ -64,7 +64,7 @@ func (s *usersService) RevokeRole(ctx context.Context, req *accesspb.RevokeRoleR
 	if err != nil {
 		return nil, err
 	}
-	err = s.cfg.node().Users.Change(ctx, ks, func(r auth.Realm) error {
+	err = s.services.node().Users.Change(ctx, ks, func(r auth.Realm) error {
 		if err := r.RevokeRole(req.User, req.Role); err != nil || ks != auth.Cluster {
 			return err
 		}
@@ -78,7 +78,7 @@ func (s *usersService) RevokeRole(ctx context.Context, req *accesspb.RevokeRoleR
 
 // RemoveUser implements accesspb.UsersServer. The cluster role ends first.
 func (s *usersService) RemoveUser(ctx context.Context, req *accesspb.RemoveUserRequest) (*accesspb.RemoveUserResponse, error) {
-	realms, err := s.cfg.node().Users.Realms(ctx)
+	realms, err := s.services.node().Users.Realms(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -88,7 +88,7 @@ func (s *usersService) RemoveUser(ctx context.Context, req *accesspb.RemoveUserR
 			continue
 		}
 		resp.Existed = true
-		if err := s.cfg.node().Users.Change(ctx, base.KeyspaceID(r.KeyspaceId), func(r auth.Realm) error { return r.DeleteUser(req.User) }); err != nil {
+		if err := s.services.node().Users.Change(ctx, base.KeyspaceID(r.KeyspaceId), func(r auth.Realm) error { return r.DeleteUser(req.User) }); err != nil {
 			return nil, err
 		}
 	}
@@ -97,11 +97,11 @@ func (s *usersService) RemoveUser(ctx context.Context, req *accesspb.RemoveUserR
 
 // ListUsers implements accesspb.UsersServer.
 func (s *usersService) ListUsers(ctx context.Context, _ *accesspb.ListUsersRequest) (*accesspb.ListUsersResponse, error) {
-	realms, err := s.cfg.node().Users.Realms(ctx)
+	realms, err := s.services.node().Users.Realms(ctx)
 	if err != nil {
 		return nil, err
 	}
-	keyspaces, err := s.cfg.node().Keyspaces.List(ctx)
+	keyspaces, err := s.services.node().Keyspaces.List(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -127,11 +127,11 @@ func (s *usersService) ListUsers(ctx context.Context, _ *accesspb.ListUsersReque
 
 // SetLimits implements accesspb.UsersServer.
 func (s *usersService) SetLimits(ctx context.Context, req *accesspb.SetLimitsRequest) (*accesspb.SetLimitsResponse, error) {
-	ks, err := s.cfg.findKeyspace(ctx, req.Keyspace)
+	ks, err := s.services.findKeyspace(ctx, req.Keyspace)
 	if err != nil {
 		return nil, err
 	}
-	err = s.cfg.node().Users.Change(ctx, ks, func(r auth.Realm) error {
+	err = s.services.node().Users.Change(ctx, ks, func(r auth.Realm) error {
 		if req.User == "" {
 			r.Limits = mergeLimits(r.Limits, req.Limits)
 			return nil

@@ -34,16 +34,16 @@ type watchService struct {
 // can interrupt. A third one sends while output is queued.
 func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb.WatchResponse]) error {
 	ctx := stream.Context()
-	cfg := s.s.cfg
-	ks := cfg.keyspace(ctx)
+	services := s.s.services
+	ks := services.keyspace(ctx)
 	w := &watchStream{s: s.s, stream: stream, pass: passOf(ctx), ks: ks, ended: make(chan struct{}), roomFreed: make(chan struct{}, 1), leader: requiresLeader(ctx)}
-	if w.leader && !cfg.splits(ks) {
+	if w.leader && !services.splits(ks) {
 		if err := s.s.awaitLeader(ctx, ks); err != nil {
 			return err
 		}
 	}
 	var err error
-	if w.nodeStream, err = cfg.node().Watches.Open(w); err != nil {
+	if w.nodeStream, err = services.node().Watches.Open(w); err != nil {
 		return err
 	}
 	s.s.watchStreams.add(w)
@@ -52,7 +52,7 @@ func (s *watchService) Watch(stream grpc.BidiStreamingServer[pb.WatchRequest, pb
 		defer s.s.guards.add(s.s, &guard{led: w.led, end: w.End})()
 	}
 	defer w.close()
-	if err := cfg.node().Members.MayServe(); err != nil {
+	if err := services.node().Members.MayServe(); err != nil {
 		return err // fenced since it was admitted; a later fence ends all registered streams
 	}
 	received := make(chan error, 1)
@@ -160,7 +160,7 @@ func (w *watchStream) count(keyBytes int, start []byte) error {
 	info := watchInfo{weight: weight}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if n := w.watches.keys; w.leader && start != nil && n < watchLeaderKeys && (n == 0 || w.s.cfg.splits(w.ks)) {
+	if n := w.watches.keys; w.leader && start != nil && n < watchLeaderKeys && (n == 0 || w.s.services.splits(w.ks)) {
 		info.key = slices.Clone(start[:min(len(start), watchLeaderKeyBytes)])
 	}
 	w.watches.add(info)
@@ -251,8 +251,8 @@ func (w *watchStream) wake() {
 func (w *watchStream) send(plan *plan) {
 	defer w.s.plans.Put(plan)
 	defer plan.release()
-	id := w.s.cfg.Identity()
-	from := headerFields{cluster: id.ClusterID, member: uint64(id.NodeID), term: func() uint64 { return w.s.cfg.node().Router.Term(w.ks) }}
+	id := w.s.services.Identity()
+	from := headerFields{cluster: id.ClusterID, member: uint64(id.NodeID), term: func() uint64 { return w.s.services.node().Router.Term(w.ks) }}
 	var outs []watchhub.Out
 	for {
 		if outs = w.next(plan, outs); outs == nil {

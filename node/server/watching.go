@@ -100,7 +100,7 @@ func (t *watchTable) startKeys() [][]byte {
 
 // led reports whether the ranges in which a stream's watches begin have leaders. Without such keys, it reports whether the node knows any leader.
 func (w *watchStream) led(known map[base.KeyspaceID]bool) bool {
-	if !w.s.cfg.splits(w.ks) {
+	if !w.s.services.splits(w.ks) {
 		return w.s.firstLed(w.ks, known)
 	}
 	w.mu.Lock()
@@ -110,7 +110,7 @@ func (w *watchStream) led(known map[base.KeyspaceID]bool) bool {
 		return w.s.led(w.ks, nil, known)
 	}
 	for _, key := range keys {
-		if !w.s.cfg.hasLeader(w.ks, key) {
+		if !w.s.services.hasLeader(w.ks, key) {
 			return false
 		}
 	}
