@@ -37,7 +37,7 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	gone := map[uint64]bool{}
 	writeTombstone := sync.OnceValue(func() error {
 		var t systable.Txn
-		t.Put(systable.TombstoneKey(ks), nil)
+		t.Put(systable.TombstoneKey(ks), []byte(name))
 		_, err := t.Commit(ctx, m.cfg.Cluster)
 		return err
 	})

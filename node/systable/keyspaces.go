@@ -23,7 +23,8 @@ func KeyspaceKey(name string) []byte { return []byte(keyspacePrefix + name) }
 // tombstonePrefix is the prefix of the tombstones of keyspaces: dropped/<keyspace id>.
 const tombstonePrefix = "dropped/"
 
-// TombstoneKey returns the key that marks a keyspace as dropped, if some of its ranges may have survived. It has no value, and is never deleted.
+// TombstoneKey returns the key that marks a keyspace as dropped, if some of its ranges may have survived. The value is its name, for operators.
+// It is never deleted.
 func TombstoneKey(ks base.KeyspaceID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(tombstonePrefix), uint64(ks))
 }
