@@ -52,8 +52,10 @@ type Member struct {
 
 // Copy tells the local copy of a shard what to do. The database may keep it, and replace it by that of a later call.
 type Copy struct {
-	Group   string
-	GroupID uint64 // differs if the group is created again under the same name, while other nodes may still run its old copies
+	Group string
+	// GroupID differs if the group is created again under the same name. Nodes that missed the drop still run its old copies for a while, possibly with the same
+	// shard, epoch and replica numbers. So send GroupID with the messages between copies, and ignore those of another group: else an old copy can acknowledge a write.
+	GroupID uint64
 	ID      ID
 	Replica uint64 // of the local copy
 	Epoch   Epoch

@@ -79,7 +79,7 @@ func (d *DB) lock(id shard.ID, create bool) *replica {
 	d.mu.Lock()
 	r := d.copies[id]
 	if r == nil {
-		r = &replica{db: d, id: id, meta: emptyMeta(), changed: make(chan struct{}), followers: map[uint64]*follower{}}
+		r = &replica{db: d, id: id, meta: emptyMeta(), changed: make(chan struct{}), followers: map[copyID]*follower{}}
 		if create {
 			d.copies[id] = r
 		}

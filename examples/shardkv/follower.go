@@ -82,7 +82,7 @@ func (d *DB) fetchFrom(endpoint string, q *queue) error {
 }
 
 func (r *replica) fetch() *kvpb.Fetch {
-	return &kvpb.Fetch{Shard: uint32(r.id), Epoch: r.meta.Epoch, Replica: r.goal.Replica, Last: r.meta.Last, Lost: r.meta.Lost}
+	return &kvpb.Fetch{GroupId: r.goal.GroupID, Shard: uint32(r.id), Epoch: r.meta.Epoch, Replica: r.goal.Replica, Last: r.meta.Last, Lost: r.meta.Lost}
 }
 
 func (d *DB) onBatch(conn *grpc.ClientConn, b *kvpb.Batch) {

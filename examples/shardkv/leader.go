@@ -18,6 +18,10 @@ type leader struct {
 	writes map[uint64]chan *kvpb.Result // by offset; closed if the outcome is unknown
 }
 
+// copyID identifies a copy of a shard. A node that has missed the drop of a group still runs its copies, whose epochs and replicas may equal those of a new
+// group with the same name.
+type copyID struct{ group, replica uint64 }
+
 // follower is what a leader knows of another copy. It ends with the stream, because the copy may return without its disk.
 type follower struct {
 	stream   *stream
@@ -79,7 +83,8 @@ func (d *DB) receiveFetches(rpc kvpb.ShardKV_ReplicateServer, s *stream) {
 }
 
 func (r *replica) onFetch(s *stream, fetch *kvpb.Fetch) {
-	old := r.followers[fetch.Replica]
+	id := copyID{fetch.GroupId, fetch.Replica}
+	old := r.followers[id]
 	if fetch.Epoch < r.meta.Epoch || fetch.Last == nil {
 		return
 	}
@@ -87,8 +92,8 @@ func (r *replica) onFetch(s *stream, fetch *kvpb.Fetch) {
 		old.stream.cancel() // one of the two streams is dead; if it is s, the follower has to connect again
 	}
 	f := &follower{stream: s, fetch: fetch}
-	r.followers[fetch.Replica] = f
-	if r.leadsAt(fetch.Epoch) && r.has(fetch.Last) {
+	r.followers[id] = f
+	if r.serves(fetch) && r.has(fetch.Last) {
 		f.synced = fetch.Last.Offset
 		f.caughtUp = !fetch.Lost && (f.synced == r.meta.Last.Offset || old != nil && !old.sent.IsZero() && f.synced >= old.sentEnd)
 		r.advance()
@@ -101,6 +106,16 @@ func (r *replica) onFetch(s *stream, fetch *kvpb.Fetch) {
 
 func (r *replica) leadsAt(epoch uint64) bool { return r.leader != nil && r.meta.Epoch == epoch }
 
+// serves reports whether this copy is the leader that a fetch is meant for.
+func (r *replica) serves(f *kvpb.Fetch) bool {
+	return r.leadsAt(f.GetEpoch()) && f.GetGroupId() == r.goal.GroupID
+}
+
+// follower returns what is known of a member, or nil.
+func (r *replica) follower(m shard.Member) *follower {
+	return r.followers[copyID{r.goal.GroupID, m.Replica}]
+}
+
 // has reports whether the log contains a position. Two logs with a common position are equal up to it.
 func (r *replica) has(p *kvpb.Position) bool {
 	return r.meta.Start.Offset <= p.Offset && p.Offset <= r.meta.Last.Offset && r.positionAt(p.Offset).Epoch == p.Epoch
@@ -108,7 +123,7 @@ func (r *replica) has(p *kvpb.Position) bool {
 
 // owes reports whether a follower waits for something that the leader has.
 func (r *replica) owes(f *follower) bool {
-	return r.leadsAt(f.fetch.Epoch) && f.sent.IsZero() && (f.synced < r.meta.Last.Offset || f.fetch.Lost)
+	return r.serves(f.fetch) && f.sent.IsZero() && (f.synced < r.meta.Last.Offset || f.fetch.Lost)
 }
 
 func (r *replica) feedFollowers() {
@@ -148,7 +163,7 @@ func (r *replica) synced(m shard.Member) uint64 {
 	if m.Replica == r.goal.Replica {
 		return r.leader.synced
 	}
-	if f := r.followers[m.Replica]; f != nil {
+	if f := r.follower(m); f != nil {
 		return f.synced
 	}
 	return 0

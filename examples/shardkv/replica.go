@@ -28,7 +28,7 @@ type replica struct {
 	setAside string
 
 	leader    *leader              // nil unless the copy leads
-	followers map[uint64]*follower // by replica; they may fetch before Cairn has called Lead here
+	followers map[copyID]*follower // they may fetch before Cairn has called Lead here
 
 	source   *queue             // nil unless the copy follows
 	heard    *kvpb.Position     // end of the leader's log
@@ -48,7 +48,7 @@ func (r *replica) accept(e shard.Epoch) error {
 	}
 	if uint64(e) > r.meta.Epoch {
 		r.stop()
-		maps.DeleteFunc(r.followers, func(_ uint64, f *follower) bool { return f.fetch.Epoch < uint64(e) })
+		maps.DeleteFunc(r.followers, func(_ copyID, f *follower) bool { return f.fetch.Epoch < uint64(e) })
 	}
 	r.meta.Epoch, r.failure = uint64(e), ""
 	return r.db.ctx.Err()

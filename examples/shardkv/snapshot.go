@@ -16,7 +16,7 @@ import (
 // Snapshot implements kvpb.ShardKVServer. It does not throttle voters, because writes may be waiting for them.
 func (d *DB) Snapshot(req *kvpb.SnapshotRequest, rpc kvpb.ShardKV_SnapshotServer) error {
 	r := d.lock(shard.ID(req.Fetch.GetShard()), false)
-	if !r.leadsAt(req.Fetch.GetEpoch()) {
+	if !r.serves(req.Fetch) {
 		r.mu.Unlock()
 		return errNotLeader
 	}

@@ -120,7 +120,7 @@ func (d *DB) Status(_ context.Context, ids ...shard.ID) (out []shard.Status, _ e
 		s := shard.Status{ID: r.id, Held: r.held(), Bytes: r.meta.Bytes, Failure: r.failure, SetAside: r.setAside}
 		for _, m := range r.goal.Members {
 			if r.leader != nil && m.Replica != r.goal.Replica {
-				f, lacks := r.followers[m.Replica], 1-float64(r.synced(m))/float64(r.meta.Last.Offset)
+				f, lacks := r.follower(m), 1-float64(r.synced(m))/float64(r.meta.Last.Offset)
 				caughtUp := f != nil && f.caughtUp && (f.sent.IsZero() || time.Since(f.sent) < maxLag)
 				s.Followers = append(s.Followers, shard.Follower{Replica: m.Replica, CaughtUp: caughtUp, BytesLeft: int64(lacks * float64(s.Bytes))})
 			}

@@ -152,6 +152,25 @@ func TestRestartKeepsFenceAndAcknowledgesAgain(t *testing.T) {
 	}
 }
 
+// A node that missed the drop of a group still runs its copy, with the same shard, epoch and replica as a copy of the new group.
+func TestCopyOfDroppedGroupDoesNotAcknowledge(t *testing.T) {
+	c := newCopies(t)
+	c.goal.GroupID, c.goal.Epoch, c.goal.Leader = 1, 1, c.goal.Members[0]
+	c.follow(2)
+	c.goal.GroupID, c.goal.Epoch = 2, 0
+	c.elect(0, 1)
+	c.put("a", "")
+	c.fence(1, 2)
+	ctx, cancel := context.WithTimeout(c.ctx, 300*time.Millisecond)
+	defer cancel()
+	if resp, err := c.leader.Do(ctx, putRequest("b", "")); err == nil {
+		t.Errorf("put with only the old copy: got %v, want an unknown outcome", resp)
+	}
+	if got := c.status(c.dbs[2]).Held.Position; got.Offset != 0 {
+		t.Errorf("the old copy is at %v, want no records", got)
+	}
+}
+
 func TestLostCopyCountsOnlyWhenComplete(t *testing.T) {
 	empty := t.TempDir()
 	c := newCopies(t)

@@ -616,6 +616,7 @@ type Fetch struct {
 	Replica       uint64                 `protobuf:"varint,3,opt,name=replica,proto3" json:"replica,omitempty"`
 	Last          *Position              `protobuf:"bytes,4,opt,name=last,proto3" json:"last,omitempty"`
 	Lost          bool                   `protobuf:"varint,5,opt,name=lost,proto3" json:"lost,omitempty"`
+	GroupId       uint64                 `protobuf:"varint,6,opt,name=group_id,json=groupId,proto3" json:"group_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -683,6 +684,13 @@ func (x *Fetch) GetLost() bool {
 		return x.Lost
 	}
 	return false
+}
+
+func (x *Fetch) GetGroupId() uint64 {
+	if x != nil {
+		return x.GroupId
+	}
+	return 0
 }
 
 type Batch struct {
@@ -1044,13 +1052,14 @@ const file_examples_shardkv_kvpb_kv_proto_rawDesc = "" +
 	"\x10ReplicateRequest\x12+\n" +
 	"\afetches\x18\x01 \x03(\v2\x11.shardkv.v1.FetchR\afetches\"@\n" +
 	"\x11ReplicateResponse\x12+\n" +
-	"\abatches\x18\x01 \x03(\v2\x11.shardkv.v1.BatchR\abatches\"\x8b\x01\n" +
+	"\abatches\x18\x01 \x03(\v2\x11.shardkv.v1.BatchR\abatches\"\xa6\x01\n" +
 	"\x05Fetch\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x18\n" +
 	"\areplica\x18\x03 \x01(\x04R\areplica\x12(\n" +
 	"\x04last\x18\x04 \x01(\v2\x14.shardkv.v1.PositionR\x04last\x12\x12\n" +
-	"\x04lost\x18\x05 \x01(\bR\x04lost\"\xee\x01\n" +
+	"\x04lost\x18\x05 \x01(\bR\x04lost\x12\x19\n" +
+	"\bgroup_id\x18\x06 \x01(\x04R\agroupId\"\xee\x01\n" +
 	"\x05Batch\x12'\n" +
 	"\x05fetch\x18\x01 \x01(\v2\x11.shardkv.v1.FetchR\x05fetch\x12&\n" +
 	"\x03end\x18\x02 \x01(\v2\x14.shardkv.v1.PositionR\x03end\x12\x1c\n" +
