@@ -1,9 +1,13 @@
 package node
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"testing"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -19,30 +23,39 @@ func TestDroppedRangeDoesNotReturn(t *testing.T) {
 	c.startAll()
 	c.awaitVoters()
 	keyspaces := c.nodes[0].member.Load().ranges.Keyspaces()
-	rec, err := keyspaces.Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "jobs", Placement: &metapb.PlacementPolicy{Replicas: 1}})
-	check(t, err)
-	var holder int
+	c.eventually("the keyspace", func() error {
+		_, err := keyspaces.Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "jobs", Placement: &metapb.PlacementPolicy{Replicas: 1}})
+		if status.Code(err) == codes.AlreadyExists { // by an attempt with an ambiguous result
+			return nil
+		}
+		return err
+	})
+	var d *metapb.RangeDescriptor
 	c.eventually("the range to have one replica", func() error {
 		ranges, err := keyspaces.Ranges(ctx, "jobs")
 		if err != nil || len(ranges) != 1 || len(ranges[0].Descriptor_.Replicas) != 1 {
 			return fmt.Errorf("got %v, %v", ranges, err)
 		}
-		holder = slices.IndexFunc(c.nodes, func(n *Node) bool { return uint64(n.disk.Node()) == ranges[0].Descriptor_.Replicas[0].NodeId })
+		d = ranges[0].Descriptor_
 		return nil
 	})
+	holder := slices.IndexFunc(c.nodes, func(n *Node) bool { return uint64(n.disk.Node()) == d.Replicas[0].NodeId })
 	c.stop(holder)
 	other := c.nodes[(holder+1)%3].member.Load()
 	c.eventually("the drop", func() error {
 		_, err := other.ranges.Keyspaces().Drop(ctx, "jobs")
+		if _, gone := errors.AsType[*base.NoKeyspace](err); gone {
+			return nil
+		}
 		return err
 	})
 
 	c.start(holder)
 	c.awaitReady(holder)
-	start, end := route.IndexSpan(base.KeyspaceID(rec.KeyspaceId), nil)
+	start, end := route.IndexSpan(base.KeyspaceID(d.KeyspaceId), nil)
 	c.eventually("the range to be deleted", func() error {
 		for _, n := range c.nodes {
-			if n.member.Load().store.Has(base.RangeID(rec.First.RangeId)) {
+			if n.member.Load().store.Has(base.RangeID(d.RangeId)) {
 				return fmt.Errorf("%s has a replica", n.disk.Node())
 			}
 		}

@@ -23,7 +23,7 @@ import (
 // Drop deletes a keyspace with all data, and returns the number of its ranges. Active requests to it end with an ambiguous result. Nodes that are down
 // delete their replicas when they return.
 //
-// If they hold a majority of a range, it elects a leader again. Drop then leaves a tombstone (see Controller.watchTombstones). A missing record is no reason
+// If they hold a majority of a range, it can elect a leader again, so Drop writes a tombstone (see Controller.watchTombstones). A missing record is no reason
 // to delete a range that works, because a recovery of `sys` can lose records.
 func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err error) {
 	if err := systable.CheckKeyspaceName(name); err != nil {

@@ -3,6 +3,7 @@ package ranges
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/internal/base"
@@ -14,9 +15,9 @@ import (
 func (c *Controller) watchTombstones() {
 	tick := time.NewTicker(OrphanAfter)
 	defer tick.Stop()
-	seen := map[base.KeyspaceID]bool{}
+	clean := map[base.KeyspaceID]bool{}
 	for {
-		if err := c.applyTombstones(seen); err != nil && c.ctx.Err() == nil {
+		if err := c.applyTombstones(clean); err != nil && c.ctx.Err() == nil {
 			c.cfg.Logger.Debug("cannot check for dropped keyspaces; trying again", "error", err)
 		}
 		select {
@@ -27,27 +28,26 @@ func (c *Controller) watchTombstones() {
 	}
 }
 
-// applyTombstones removes the local replicas of the keyspaces with a tombstone that is not in seen, and adds them to it. Once is enough: a replica that arrives
-// later is either published, or has no leader and is removed by checkMembership. The leader of `sys` deletes what was published.
-func (c *Controller) applyTombstones(seen map[base.KeyspaceID]bool) error {
+// applyTombstones removes the local replicas of the keyspaces with a tombstone. It skips those in clean, and adds those of which it finds no replica. A replica
+// that arrives after that is either published, or has no leader and is removed by checkMembership. The leader of `sys` deletes what was published.
+func (c *Controller) applyTombstones(clean map[base.KeyspaceID]bool) error {
 	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
 	defer cancel()
 	dropped, err := systable.Tombstones(ctx, c.router)
 	if err != nil {
 		return err
 	}
-	unseen := map[base.KeyspaceID]bool{}
-	for _, ks := range dropped {
-		if !seen[ks] {
-			seen[ks], unseen[ks] = true, true
-		}
+	pending := slices.DeleteFunc(slices.Clone(dropped), func(ks base.KeyspaceID) bool { return clean[ks] })
+	for _, ks := range pending {
+		clean[ks] = true
 	}
-	if len(unseen) > 0 { // Views reads the disk for each replica that hibernates
+	if len(pending) > 0 { // Views reads the disk for each replica that hibernates
 		for id, v := range c.store.Views() {
-			if ks := base.KeyspaceID(v.Descriptor.KeyspaceId); unseen[ks] {
+			if ks := base.KeyspaceID(v.Descriptor.KeyspaceId); slices.Contains(pending, ks) {
 				c.cfg.Logger.Info("removing replica", "range", id, "reason", "keyspace dropped", "keyspace", ks)
 				c.router.Forget(v.Descriptor)
 				c.store.RemoveReplica(id)
+				delete(clean, ks) // the removal has no effect on a replica that has not started yet
 			}
 		}
 	}

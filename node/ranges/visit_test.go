@@ -208,7 +208,13 @@ func TestPartitionedRangeIsDeletedByTombstone(t *testing.T) {
 	txn.Put(systable.TombstoneKey(100), nil)
 	_, err := txn.Commit(t.Context(), w.c.router)
 	must(t, err)
-	must(t, w.c.applyTombstones(map[base.KeyspaceID]bool{}))
+	clean := map[base.KeyspaceID]bool{}
+	if must(t, w.c.applyTombstones(clean)); clean[100] {
+		t.Error("the keyspace counts as clean before its replica is known to be gone")
+	}
 	w.until("the replica is removed", func() bool { return !w.s.Has(dropped) })
+	if must(t, w.c.applyTombstones(clean)); !clean[100] {
+		t.Error("the keyspace does not count as clean without a replica")
+	}
 	w.put(other, "still", "here")
 }
