@@ -196,7 +196,7 @@ func (c *contender) leave(ctx context.Context) error {
 	return c.remove(ctx, qk)
 }
 
-// remove deletes the session's key, and records whether that is still to be done. The caller has locked qk.
+// remove deletes the session's key, and records whether that failed. The caller has locked qk.
 func (c *contender) remove(ctx context.Context, qk *queueKey) error {
 	err := c.s.kv.c.repeat(ctx, c.deleteKey)
 	qk.deleting = err != nil

@@ -9,7 +9,7 @@ type queueKey struct {
 	busy   chan struct{}           // capacity 1: full while a contender creates or deletes the key
 
 	// deleting is set if a deletion has failed, and may still take effect. No contender may use the key until another deletion has succeeded. Only
-	// a contender that has a claim and has filled busy writes it.
+	// a contender that has a claim and holds the key's lock writes it.
 	deleting bool
 }
 

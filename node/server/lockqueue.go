@@ -137,8 +137,8 @@ func (c *lockQueue) unadopted() []*pb.Compare {
 	}
 }
 
-// adopt writes a key that another call created once more, with the same value, so that a failure of that call no longer deletes it. The key must own:
-// if a waiting call adopted it and then failed too, no call would delete it.
+// adopt rewrites a key that another call created, with the same value, so that a failure of that call no longer deletes it. The key must be first in
+// the queue: if a waiting call adopted it and then failed too, no call would delete it.
 func (c *lockQueue) adopt(ctx context.Context, was *mvccpb.KeyValue) (*pb.ResponseHeader, error) {
 	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{Compare: c.unadopted(), Success: []*pb.RequestOp{opPut(&pb.PutRequest{Key: c.key, Value: was.Value, Lease: c.lease})}})
 	if err != nil || resp.Succeeded {

@@ -93,14 +93,14 @@ func (n *queueNode) apply(op *pb.RequestOp) *pb.ResponseOp {
 	return &pb.ResponseOp{}
 }
 
-// contest has calls of lease 7 for the queue l, which lease 3 owns at first. A call is stalled until the test ends its watch.
-type contest struct {
+// lockCalls has calls of lease 7 for the queue l, which lease 3 owns at first. A call is stalled until the test ends its watch.
+type lockCalls struct {
 	*queueNode
 	call func(value string) error
 }
 
 // forLockAndCampaign runs a test for each of the two calls.
-func forLockAndCampaign(t *testing.T, test func(*testing.T, *contest)) {
+func forLockAndCampaign(t *testing.T, test func(*testing.T, *lockCalls)) {
 	for _, method := range []string{"Lock", "Campaign"} {
 		t.Run(method, func(t *testing.T) {
 			n := &queueNode{fakeNode: newFakeNode(), rev: 30, queue: []*mvccpb.KeyValue{{Key: []byte("l/3"), CreateRevision: 30, Version: 1}}}
@@ -110,7 +110,7 @@ func forLockAndCampaign(t *testing.T, test func(*testing.T, *contest)) {
 			parts.Router = n
 			s.Provide(parts)
 			conn := connect(t, s, listen(t))
-			test(t, &contest{n, func(value string) (err error) {
+			test(t, &lockCalls{n, func(value string) (err error) {
 				if method == "Lock" {
 					_, err = lockpb.NewLockClient(conn).Lock(t.Context(), &lockpb.LockRequest{Name: []byte("l"), Lease: 7})
 				} else {
@@ -123,7 +123,7 @@ func forLockAndCampaign(t *testing.T, test func(*testing.T, *contest)) {
 }
 
 // waiter starts a call, and returns when it waits. The call then continues with one of the two functions, which return its error.
-func (c *contest) waiter(value string) (wake, fail func() error) {
+func (c *lockCalls) waiter(value string) (wake, fail func() error) {
 	done := make(chan error, 1)
 	go func() { done <- c.call(value) }()
 	watch := <-c.streams
@@ -133,27 +133,27 @@ func (c *contest) waiter(value string) (wake, fail func() error) {
 	return wake, fail
 }
 
-func (c *contest) releaseOwner() {
+func (c *lockCalls) releaseOwner() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.apply(opDelete([]byte("l/3")))
 }
 
 // key returns the key of lease 7, or nil.
-func (c *contest) key() *mvccpb.KeyValue {
+func (c *lockCalls) key() *mvccpb.KeyValue {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return proto.CloneOf(c.find([]byte("l/7")))
 }
 
 func TestLateFailureKeepsLockOfRetry(t *testing.T) {
-	for name, retry := range map[string]func(*contest) error{
-		"free lock": func(c *contest) error { c.releaseOwner(); return c.call("a") },
-		"waits":     func(c *contest) error { wake, _ := c.waiter("a"); c.releaseOwner(); return wake() },
-		"new value": func(c *contest) error { wake, _ := c.waiter("b"); c.releaseOwner(); return wake() },
+	for name, retry := range map[string]func(*lockCalls) error{
+		"free lock": func(c *lockCalls) error { c.releaseOwner(); return c.call("a") },
+		"waits":     func(c *lockCalls) error { wake, _ := c.waiter("a"); c.releaseOwner(); return wake() },
+		"new value": func(c *lockCalls) error { wake, _ := c.waiter("b"); c.releaseOwner(); return wake() },
 	} {
 		t.Run(name, func(t *testing.T) {
-			forLockAndCampaign(t, func(t *testing.T, c *contest) {
+			forLockAndCampaign(t, func(t *testing.T, c *lockCalls) {
 				_, fail := c.waiter("a")
 				if err := retry(c); err != nil {
 					t.Fatal(err)
@@ -171,7 +171,7 @@ func TestLateFailureKeepsLockOfRetry(t *testing.T) {
 
 // The first call deletes the key after the retry has read that it owns.
 func TestRetryFailsIfItsKeyIsDeletedFirst(t *testing.T) {
-	forLockAndCampaign(t, func(t *testing.T, c *contest) {
+	forLockAndCampaign(t, func(t *testing.T, c *lockCalls) {
 		_, fail := c.waiter("a")
 		wake, _ := c.waiter("a")
 		c.releaseOwner()
@@ -184,7 +184,7 @@ func TestRetryFailsIfItsKeyIsDeletedFirst(t *testing.T) {
 }
 
 func TestFailedCallAndFailedRetryLeaveNoKey(t *testing.T) {
-	forLockAndCampaign(t, func(t *testing.T, c *contest) {
+	forLockAndCampaign(t, func(t *testing.T, c *lockCalls) {
 		_, failFirst := c.waiter("a")
 		_, failRetry := c.waiter("b")
 		if failRetry() == nil || c.key() == nil {
@@ -198,7 +198,7 @@ func TestFailedCallAndFailedRetryLeaveNoKey(t *testing.T) {
 
 // A late duplicate of a call must not undo what the leader has proclaimed since.
 func TestRetryKeepsNewerValue(t *testing.T) {
-	forLockAndCampaign(t, func(t *testing.T, c *contest) {
+	forLockAndCampaign(t, func(t *testing.T, c *lockCalls) {
 		wakeFirst, _ := c.waiter("a")
 		wakeRetry, _ := c.waiter("a")
 		c.releaseOwner()

@@ -38,7 +38,7 @@ func isOpen(t *trustpb.TokenRecord, removedNodes uint32, now time.Time) bool {
 }
 
 // lostRemovals returns the number of removals that this node knows of, but `sys` does not, because it was recovered from a replica that had missed
-// them. Tokens count only those in `sys`. It returns 0 without a read if the removals end none of the tokens.
+// them. Tokens count only those in `sys`. It returns 0 without a read if no removal invalidates a token.
 func (a *Authority) lostRemovals(ctx context.Context, tokens []*trustpb.TokenRecord) (uint32, error) {
 	known := slices.Clone(a.creds.cfg.Registry.Nodes()) // before the read, so that a concurrent removal does not count as lost
 	removed := removedNodes(known)
