@@ -189,6 +189,7 @@ func TestInvalidHelloIsRejected(t *testing.T) {
 	if err := newest.Send(&transportpb.Frame{Hello: good(), Payload: []byte("x")}); err != nil {
 		t.Fatal(err)
 	}
+	until(t, "wait for the frame of the newest start", func() bool { return h.Frames(transport.Raft) == 1 })
 	for _, c := range []struct {
 		name   string
 		change func(*transportpb.Hello)

@@ -140,6 +140,7 @@ func TestCompactionStopsAfterSnapshot(t *testing.T) {
 	eng := founded(t)
 	s := alone(t, eng, 1)
 	defer s.Stop()
+	s.compactor.cancel() // only the test takes steps
 	put(t, s, "key", "old")
 	put(t, s, "key", "new")
 	before := s.replica(base.RangeDefault)
