@@ -169,7 +169,7 @@ func (l *Lessor) Failed(r Revoke, now base.Instant) {
 }
 
 // Step returns the leases to revoke now, and the time of the next call. Call it earlier after Remove and Failed, because other leases may wait for a
-// free slot. validUntil is the end of the leader lease.
+// free slot. validUntil is the end of the leader lease, or 0 while the range refuses keep-alives.
 func (l *Lessor) Step(now, validUntil base.Instant) (revokes []Revoke, wake base.Instant) {
 	l.advance(now, now < validUntil)
 	if len(l.leases) == 0 {

@@ -162,6 +162,9 @@ func (l *Lessor) read(h *leadership) error {
 		}
 		h.mu.Lock()
 		core.Load(page, l.cfg.Store.Now())
+		if h.core != nil { // queries see the page at once, and it may have a lease that was revoked since
+			h.applyChanges(h.pendingChanges, l.cfg.Store.Now())
+		}
 		h.mu.Unlock()
 		if from = next; next == 0 {
 			break
@@ -180,10 +183,12 @@ func (l *Lessor) read(h *leadership) error {
 
 // revokeExpired revokes the expired leases of a range. It returns the time of the next step.
 func (l *Lessor) revokeExpired(h *leadership) base.Instant {
-	var until base.Instant
+	var until base.Instant // 0 while keep-alives are refused: that time does not count
 	lease, held := l.cfg.Store.Lease(h.id)
 	if held = held && lease.Term() == h.term; held {
-		until = lease.Until()
+		if view := l.cfg.Store.View(h.id); view != nil && !desc.IsFrozen(view.Descriptor) {
+			until = lease.Until()
+		}
 	}
 	h.mu.Lock()
 	now := l.cfg.Store.Now()

@@ -161,8 +161,8 @@ func (c Coordinator) Write(key []byte, cmd *kvpb.Command) (proto.Message, error)
 // WriteAttached attaches the leases of a write that its range refused, and proposes the write again. That is safe, because a refused write has had no effect.
 func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Message, err error) {
 	puts := leasedPuts(cmd)
-	for range leaseAttachTries {
-		there, err := c.attachAll(puts)
+	for tries, refusals := 0, 0; tries < leaseAttachTries; {
+		there, refused, err := c.attachAll(puts)
 		if err != nil {
 			return nil, err
 		}
@@ -172,13 +172,18 @@ func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Mes
 		if msg, err = c.Propose(key, cmd); !NotFound(err) {
 			return msg, err
 		}
+		if !refused {
+			tries++
+		} else if refusals++; refusals == leaseAttachRefusals {
+			return nil, &base.Throttled{What: "attachments of a lease while others end", RetryAfter: base.ThrottleRetry}
+		}
 	}
 	return nil, rpctypes.ErrGRPCLeaseNotFound
 }
 
 // attachAll attaches the lease of each put to the range of its key, and reports whether any of the leases may exist. If one does not, a transaction may
-// still take the branch that does not use it.
-func (c Coordinator) attachAll(puts []*pb.PutRequest) (there bool, err error) {
+// still take the branch that does not use it. refused reports that a range refused a lease that its anchor range had just confirmed.
+func (c Coordinator) attachAll(puts []*pb.PutRequest) (there, refused bool, err error) {
 	tried := make(map[int64][]*kvpb.LeaseSpan)
 	for _, put := range puts {
 		if eval.LeaseSpanHas(tried[put.Lease], put.Key) {
@@ -186,38 +191,45 @@ func (c Coordinator) attachAll(puts []*pb.PutRequest) (there bool, err error) {
 		}
 		observed, err := c.Revision(put.Key)
 		if err != nil {
-			return false, err
+			return false, false, err
 		}
 		r, err := c.Descriptor(put.Key)
 		if err != nil {
-			return false, err
+			return false, false, err
 		}
 		tried[put.Lease] = append(tried[put.Lease], &kvpb.LeaseSpan{Start: r.Start, End: r.End})
-		if err = c.attach(put.Key, put.Lease, r, observed); err != nil && !NotFound(err) {
-			return false, err
+		attached, err := c.attach(put.Key, put.Lease, r, observed)
+		if err != nil && !NotFound(err) {
+			return false, false, err
 		}
-		there = there || err == nil
+		if err == nil {
+			there, refused = true, refused || !attached
+		}
 	}
-	return there, nil
+	return there, refused, nil
 }
 
 // attach attaches a lease to r, the range of key. observed is a revision of that range from before the call. GrantedRevision is no revision,
 // but a counter that distinguishes leases with the same ID.
-func (c Coordinator) attach(key []byte, id int64, r *metapb.RangeDescriptor, observed int64) error {
+func (c Coordinator) attach(key []byte, id int64, r *metapb.RangeDescriptor, observed int64) (attached bool, err error) {
 	if desc.Contains(r, c.Keyspace, eval.LeaseAnchor(id)) {
-		return nil // its anchor range, which knows whether it exists
+		return true, nil // its anchor range, which knows whether it exists
 	}
 	span := &kvpb.LeaseSpan{Start: r.Start, End: r.End}
 	msg, err := c.Propose(eval.LeaseAnchor(id), &kvpb.Command{Body: &kvpb.Command_LeaseAddSpan{LeaseAddSpan: &kvpb.LeaseAddSpan{Id: id, Span: span}}})
 	if err != nil {
-		return err
+		return false, err
 	}
 	lease := msg.(*kvpb.LeaseAddSpanResponse).Lease
-	// If the range does not accept it, it was detached since: the write is refused again, and its anchor range decides about the next attempt.
-	_, err = c.Propose(key, &kvpb.Command{Body: &kvpb.Command_LeaseAttach{LeaseAttach: &kvpb.LeaseAttach{
+	// If the range does not accept it, a lease of its group was detached since: the write is refused again, and its anchor range decides about the
+	// next attempt.
+	msg, err = c.Propose(key, &kvpb.Command{Body: &kvpb.Command_LeaseAttach{LeaseAttach: &kvpb.LeaseAttach{
 		Key: key, Id: id, GrantedRevision: lease.GrantedRevision, ObservedRevision: observed, Span: span,
 	}}})
-	return err
+	if err != nil {
+		return false, err
+	}
+	return msg.(*kvpb.LeaseAttachResponse).Attached, nil
 }
 
 // TimeToLive returns how long a lease lasts if it is not kept alive; RemainingSeconds is -1 if it does not exist.
@@ -252,9 +264,14 @@ func (c Coordinator) Keys(l *kvpb.LeaseRecord) (keys [][]byte, err error) {
 func (c Coordinator) List() (ids []int64, revision int64, err error) {
 	left := make(map[int64]int64)
 	err = c.eachRange(nil, nil, &rangepb.QueryLeasesRequest{List: true}, func(a *rangepb.QueryLeasesResponse) {
-		ids, revision = append(ids, a.Leases...), max(revision, a.Revision)
-		for i, micros := range a.LeftMicros {
-			left[a.Leases[i]] = micros
+		revision = max(revision, a.Revision)
+		for i, id := range a.Leases {
+			if _, twice := left[id]; !twice { // after a split or merge, two answers may overlap
+				ids, left[id] = append(ids, id), 0
+			}
+			if i < len(a.LeftMicros) {
+				left[id] = a.LeftMicros[i]
+			}
 		}
 	})
 	slices.SortStableFunc(ids, func(a, b int64) int { return cmp.Compare(left[a], left[b]) })

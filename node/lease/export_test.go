@@ -1,6 +1,15 @@
 package lease
 
-import "github.com/cairndb/cairn/internal/base"
+import (
+	"context"
+
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// Coordinator returns the coordinator of a keyspace, so that a test can act between its steps.
+func (l *Leases) Coordinator(ctx context.Context, ks base.KeyspaceID) Coordinator {
+	return l.coordinator(ctx, ks)
+}
 
 // QueuedKeepAlives returns how many leases wait for the next request to the leader of a range.
 func (l *Leases) QueuedKeepAlives(ks base.KeyspaceID, id base.RangeID) int {

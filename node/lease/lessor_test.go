@@ -58,8 +58,11 @@ func (w *world) OnHibernated(d *metapb.RangeDescriptor) {
 }
 
 func newWorld(t *testing.T, hibernateAfter time.Duration) *world {
+	return newWorldOn(t, engine.NewMem(), hibernateAfter)
+}
+
+func newWorldOn(t *testing.T, eng engine.Engine, hibernateAfter time.Duration) *world {
 	w := &world{t: t, removed: map[int64]time.Time{}}
-	eng := engine.NewMem()
 	id := &metapb.StoreIdentity{ClusterId: 7, NodeId: 1, StoreUuid: make([]byte, 16), Format: store.FormatVersion}
 	must(t, store.Bootstrap(eng, id, &metapb.NodeRecord{NodeId: 1}))
 	var err error

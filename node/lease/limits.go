@@ -8,6 +8,9 @@ const (
 	// end of the lease as soon as the first detachment starts, so the second attempt nearly always settles it. It also limits the retries of
 	// keep-alives after splits.
 	leaseAttachTries = 4
+	// leaseAttachRefusals limits the further attempts after a range refused an attachment, because it had just detached a lease of the same group.
+	// Even in a mass expiry, most attempts succeed. Above the limit, the client is told to retry.
+	leaseAttachRefusals = 16
 	// leaseQueryIDs limits the leases in one keep-alive request between nodes, and the items in a page of leases or of a lease's keys: some 100
 	// KB, which the leader handles within milliseconds.
 	leaseQueryIDs = 10_000
