@@ -38,6 +38,10 @@ var (
 
 func TestMain(m *testing.M) {
 	flag.Parse()
+	if tools = os.Getenv(toolsVariable); tools != "" {
+		m.Run()
+		return
+	}
 	if installed := postgres.BinDirs(); *binDir == "" && len(installed) > 0 {
 		*binDir = installed[len(installed)-1]
 	}
@@ -169,8 +173,11 @@ func (c *cluster) await(what string, f func() error) {
 
 // try runs a command of cairn against a node that is up.
 func (c *cluster) try(args ...string) (string, error) {
-	host := c.machines[slices.IndexFunc(c.machines, func(m *machine) bool { return m.cairn != nil })]
-	return run(exec.Command(filepath.Join(tools, "cairn"), append(args, "--host", host.ip+":7400")...))
+	i := slices.IndexFunc(c.machines, func(m *machine) bool { return m.cairn != nil })
+	if i < 0 {
+		return "", errors.New("no node is up")
+	}
+	return run(exec.Command(filepath.Join(tools, "cairn"), append(args, "--host", c.machines[i].ip+":7400")...))
 }
 
 func (c *cluster) cairn(args ...string) string {

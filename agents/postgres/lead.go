@@ -92,7 +92,7 @@ func (in *instance) markPrimary(c shard.Copy) error {
 	if err := in.update(func(s *state) { s.Primary, s.Unverified, s.Async, s.Attached = true, true, c.Async, c.Epoch }); err != nil {
 		return err
 	}
-	return in.configure(role{epoch: c.Epoch, rule: quorumRule(c)})
+	return in.configure(role{group: c.GroupID, epoch: c.Epoch, rule: quorumRule(c)})
 }
 
 func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err error) {

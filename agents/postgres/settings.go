@@ -24,7 +24,8 @@ import (
 
 // role is the part of a server's settings that depends on its place in the shard.
 type role struct {
-	epoch shard.Epoch // only on a primary
+	group uint64      // shard.Copy.GroupID; only on a primary
+	epoch shard.Epoch // likewise
 	rule  string      // synchronous_standby_names of a primary
 
 	primary    string // endpoint that a standby streams from; empty: it is fenced
@@ -33,6 +34,9 @@ type role struct {
 
 // noStandby is the rule of a standby. No connection has this name, so nothing is acknowledged before the agent has set the rule of the promoted server.
 const noStandby = "cairn_fenced"
+
+// groupParameter shows role.group to standbys. It cannot start with "cairn.": the module reserves that prefix, and a running server may have an older module.
+const groupParameter = "cairn_agent.group_id"
 
 // fixedParameters are needed for safety or for a fast failover.
 var fixedParameters = map[string]string{
@@ -47,7 +51,7 @@ var fixedParameters = map[string]string{
 }
 
 // roleParameters are the other parameters that Settings cannot contain.
-var roleParameters = []string{"config_file", "data_directory", "hba_file", "port", "primary_conninfo", "primary_slot_name", "synchronous_standby_names"}
+var roleParameters = []string{groupParameter, "config_file", "data_directory", "hba_file", "port", "primary_conninfo", "primary_slot_name", "synchronous_standby_names"}
 
 var (
 	parameterName     = regexp.MustCompile(`^[a-zA-Z_]\w*(\.\w+)*$`)
@@ -215,12 +219,12 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	if r.primary != "" {
 		p["primary_conninfo"] = in.conninfo(r.primary, r.name, in.passfile())
 	}
-	if p["cairn.epoch"] = ""; r.epoch != 0 {
-		p["cairn.epoch"], p["synchronous_standby_names"] = fmt.Sprint(r.epoch), r.rule
+	if p[groupParameter], p["cairn.epoch"] = "", ""; r.epoch != 0 {
+		p[groupParameter], p["cairn.epoch"], p["synchronous_standby_names"] = fmt.Sprint(r.group), fmt.Sprint(r.epoch), r.rule
 	}
 	if st.Released {
 		maps.DeleteFunc(p, func(name, value string) bool {
-			return name == "cairn.epoch" || name == "restart_after_crash" || name == "restore_command" || value == noStandby
+			return name == groupParameter || name == "cairn.epoch" || name == "restart_after_crash" || name == "restore_command" || value == noStandby
 		})
 		return p
 	}

@@ -33,7 +33,8 @@ type source struct {
 	Timeline shard.Epoch
 	Flushed  uint64
 	History  string
-	Managed  bool // false while a running primary is being adopted
+	Managed  bool   // false while a running primary is being adopted
+	Group    string // shard.Copy.GroupID; empty unless Managed, and under an agent of 0.2.0
 }
 
 // progress is the result of a step that has changed something, or waits for an event that takes milliseconds. It is only reported if it persists.
@@ -194,12 +195,17 @@ func (s *standby) inspectSource(ctx context.Context) error {
 	// "offset 0" keeps the subquery separate, so that its functions, which fail during recovery, run only on a primary.
 	s.source, err = queryOne[source](ctx, conn, `
 		select system_identifier, timeline, flushed,
-		       coalesce(pg_read_file('pg_wal/' || upper(lpad(to_hex(timeline), 8, '0')) || '.history', 0, 1 << 24, true), ''), epoch <> ''
+		       coalesce(pg_read_file('pg_wal/' || upper(lpad(to_hex(timeline), 8, '0')) || '.history', 0, 1 << 24, true), ''), epoch <> '',
+		       coalesce(current_setting('`+groupParameter+`', true), '')
 		from pg_control_system(), coalesce(current_setting('cairn.epoch', true), '') epoch,
 		     (select `+sqlTimeline+` timeline, `+sqlFlushed+` flushed where not pg_is_in_recovery() offset 0) position
 		where epoch in ($1, '') and exists (select from pg_replication_slots where slot_name = $2)`, fmt.Sprint(s.copy.Epoch), slotName(s.copy.Replica))
 	if errors.Is(err, pgx.ErrNoRows) {
 		return progress("the leader is not ready")
+	}
+	if s.source.Group != "" && s.source.Group != fmt.Sprint(s.copy.GroupID) {
+		s.source = source{}
+		return errors.New("the group of this copy was dropped, and that server belongs to a new one: start this machine's Cairn node, which deletes the copy")
 	}
 	return err
 }

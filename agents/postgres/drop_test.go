@@ -1,0 +1,106 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/shard"
+)
+
+// toolsVariable passes the directory of the tools to the process that rerunUnprivileged starts.
+const toolsVariable = "CAIRN_TEST_TOOLS"
+
+// The test calls the agents itself, so that both groups have the same leader, epoch and replica numbers.
+func TestStandbyOfDroppedGroupDoesNotAcknowledge(t *testing.T) {
+	t.Parallel()
+	if os.Geteuid() == 0 {
+		rerunUnprivileged(t)
+		return
+	}
+	c, ctx := newCluster(t, 3), t.Context()
+	leader, stale, fresh := c.machines[0].openAgent(), c.machines[1].openAgent(), c.machines[2].openAgent()
+	members := []shard.Member{{Replica: 1, Voter: true, Endpoint: c.machines[0].config["listen"].(string)}, {Replica: 2, Voter: true}, {Replica: 3, Voter: true}}
+	copyOf := func(group, replica uint64) shard.Copy {
+		return shard.Copy{
+			GroupID: group, Replica: replica, Epoch: 1, History: 1, Leader: members[0], Members: members, Leads: func() bool { return true }, Notify: func() {},
+		}
+	}
+	led := make(chan error, 1) // Lead returns when a standby has acknowledged a commit
+	lead := func(group uint64) { led <- leader.Lead(ctx, copyOf(group, 1)) }
+	follow := func(a *postgres.Agent, group uint64) {
+		t.Helper()
+		c.await("an acknowledgement", func() error {
+			if err := a.Follow(ctx, copyOf(group, 3)); err != nil || len(led) == 0 { // like Cairn, repeat it in case the task has failed
+				return errors.Join(err, errors.New("Lead has not returned"))
+			}
+			return nil
+		})
+		c.must(<-led)
+	}
+	go lead(1)
+	follow(stale, 1)
+
+	c.must(leader.Drop(ctx, 0))
+	go lead(2)
+	c.await("the old standby to notice the new group", func() error {
+		if len(led) > 0 {
+			t.Fatalf("Lead returned %v, although only a standby of the dropped group runs", <-led)
+		}
+		c.machines[0].writeWAL() // a clone becomes whole only when it has passed its former position
+		status, err := stale.Status(ctx)
+		return errors.Join(err, contains(fmt.Sprint(status), "was dropped"))
+	})
+	follow(fresh, 2)
+}
+
+// rerunUnprivileged runs the test as the user of the servers, because PostgreSQL refuses to run as root.
+func rerunUnprivileged(t *testing.T) {
+	self, err := os.Executable()
+	if err != nil {
+		t.Fatal(err)
+	}
+	program := filepath.Join(tools, t.Name()) // that user cannot reach the original
+	if _, err := run(exec.Command("install", "-m", "755", self, program)); err != nil {
+		t.Fatal(err)
+	}
+	cmd := exec.Command("runuser", "-u", "postgres", "--", program, "-test.run", "^"+t.Name()+"$", "-bin-dir", *binDir)
+	cmd.Dir, cmd.Env = "/", append(os.Environ(), toolsVariable+"="+tools)
+	if out, err := run(cmd); err != nil {
+		t.Fatalf("%v\n%s", err, out)
+	}
+}
+
+// openAgent runs the machine's agent in this process, without a Cairn node.
+func (m *machine) openAgent() *postgres.Agent {
+	m.config["listen"] = m.ip + ":6532" // the process that started this one may use the same addresses
+	m.config["unresponsive_after"] = patience.String()
+	m.writeConfig()
+	cfg, err := postgres.ReadConfig(m.path("postgres.yaml"))
+	m.c.must(errors.Join(err, os.Mkdir(m.path("pg"), 0o755)))
+	log, err := os.Create(m.path("pg/agent.log"))
+	m.c.must(err)
+	a, err := postgres.Open(m.c.Context(), cfg, slog.New(slog.NewTextHandler(log, nil)))
+	m.c.must(err)
+	m.c.Cleanup(func() { m.c.must(errors.Join(a.Close(context.Background()), log.Close())) })
+	return a
+}
+
+// writeWAL commits a record on the server of openAgent, if it is up. It connects like the agent, which needs no lease.
+func (m *machine) writeWAL() {
+	conn, err := pgx.Connect(m.c.Context(), "port=6532 dbname=postgres application_name=cairn-postgres synchronous_commit=local host="+m.path("pg"))
+	if err == nil {
+		defer conn.Close(context.Background())
+		_, _ = query(conn, "select pg_logical_emit_message(true, 'test', '')") // the caller repeats it
+	}
+}
