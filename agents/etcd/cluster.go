@@ -1,6 +1,7 @@
 package etcd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -22,7 +23,9 @@ type view struct {
 	status  map[string]*clientv3.StatusResponse // of the servers that have answered, by peer URL
 }
 
-// survey asks all replicas for their status, and the leader for the members.
+var errGroupDropped = errors.New("the group was dropped: a newer one uses the addresses of its members")
+
+// survey asks all replicas for their status, and the leader for the members. It skips leaders of dropped groups, which may still run at the same addresses.
 func survey(ctx context.Context, p placement) (*view, error) {
 	all := make([]*clientv3.StatusResponse, len(p.Replicas))
 	var wg sync.WaitGroup
@@ -30,23 +33,35 @@ func survey(ctx context.Context, p placement) (*view, error) {
 		wg.Go(func() { all[i], _ = statusOf(ctx, r) }) // nil: down
 	}
 	wg.Wait()
-	v, term := &view{status: map[string]*clientv3.StatusResponse{}}, uint64(0)
+	v := &view{status: map[string]*clientv3.StatusResponse{}}
+	var leaders []replica
 	for i, st := range all {
 		if st == nil {
 			continue
 		}
-		if v.status[p.Replicas[i].PeerURL] = st; st.Leader == st.Header.MemberId && st.RaftTerm > term {
-			v.leader, term = p.Replicas[i], st.RaftTerm
+		if v.status[p.Replicas[i].PeerURL] = st; st.Leader == st.Header.MemberId {
+			leaders = append(leaders, p.Replicas[i])
 		}
 	}
-	if term == 0 {
-		return nil, errors.New("etcd has no leader")
+	slices.SortFunc(leaders, func(a, b replica) int { return cmp.Compare(v.status[b.PeerURL].RaftTerm, v.status[a.PeerURL].RaftTerm) })
+	err := errors.New("etcd has no leader")
+	for _, v.leader = range leaders {
+		_, err = call(ctx, v.leader, requestTimeout, func(c *clientv3.Client) (any, error) { return c.Get(c.Ctx(), "/", clientv3.WithCountOnly()) })
+		if err == nil { // the read makes the list linearizable, which etcd 3.4 does not offer
+			v.members, err = membersOf(ctx, v.leader)
+		}
+		switch group := groupOf(v.members); {
+		case err != nil:
+			return nil, err
+		case group == p.GroupID || group == 0 || p.GroupID == 0:
+			return v, nil
+		case group > p.GroupID: // Cairn's ids increase
+			err = errGroupDropped
+		default:
+			err = fmt.Errorf("the leader at %s belongs to another group, which was dropped", v.leader.ClientURL)
+		}
 	}
-	_, err := call(ctx, v.leader, requestTimeout, func(c *clientv3.Client) (any, error) { return c.Get(c.Ctx(), "/", clientv3.WithCountOnly()) })
-	if err == nil { // the read makes the list linearizable, which etcd 3.4 does not offer
-		v.members, err = membersOf(ctx, v.leader)
-	}
-	return v, err
+	return nil, err
 }
 
 // reconcile makes one change towards p, and reports whether there was one. Promotions come first, so that a swap does not lower the number of live voters.

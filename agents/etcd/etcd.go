@@ -66,7 +66,7 @@ func Open(cfg Config) (*Storage, error) {
 		}
 		srv.status.Held.Missing = !srv.hasData()
 		s.servers[shard.ID(id)] = srv
-		srv.start(nil)
+		srv.start()
 	}
 	return s, nil
 }
@@ -103,15 +103,16 @@ func (s *Storage) Follow(_ context.Context, c shard.Copy) error {
 		return err
 	}
 	srv := s.newServer(c.ID)
+	if c.Epoch == 0 && !c.Lost && !srv.hasData() {
+		if err := os.MkdirAll(srv.path(bootstrapMarker), 0o700); err != nil {
+			return err
+		}
+	}
 	if err := srv.follow(p, c.Notify); err != nil {
 		return err
 	}
 	s.servers[c.ID], srv.unused = srv, !c.Lost
-	var bootstrap []string
-	if c.Epoch == 0 && !c.Lost { // Cairn changes no members before it knows a leader, so all servers get the same list
-		bootstrap = append(initialCluster("new", p.Self, p.peerURLs()), fmt.Sprint("--initial-cluster-token=", c.GroupID))
-	}
-	srv.start(bootstrap)
+	srv.start()
 	return nil
 }
 
@@ -159,7 +160,7 @@ func (s *Storage) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shar
 func (s *Storage) Drop(ctx context.Context, id shard.ID) error {
 	if srv, err := s.server(id); err == nil {
 		if err := srv.leave(ctx); err != nil {
-			return fmt.Errorf("the cluster may still need this member: %w", err)
+			return fmt.Errorf("the cluster may still need this member: %w (if the whole group was dropped, stop the agent and delete %s)", err, srv.dir)
 		}
 		srv.stop()
 	}

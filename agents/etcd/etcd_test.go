@@ -6,9 +6,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"os"
+	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -107,17 +110,95 @@ func TestNewGroupIgnoresMemberOfDroppedOne(t *testing.T) {
 	h.bootstrap(2, members, members[:2])
 }
 
+func TestNewMemberIgnoresLeaderOfDroppedGroup(t *testing.T) {
+	t.Parallel()
+	h := newHarness(t)
+	members := h.members(3)
+	h.check(h.bootstrap(1, members, members)[0].Drop(h.ctx, 0))
+	s := h.open(t.TempDir())
+	h.check(s.Follow(h.ctx, shard.Copy{GroupID: 2, Replica: 1, Epoch: 2, Members: members, Generation: 1, Notify: func() {}}))
+	h.await("the new member has found the old leader", func() error {
+		return unless(s.logged("belongs to another group") || s.logged("was removed"), "it has not")
+	})
+	if s.logged("was removed") {
+		t.Fatal("the new member removed its predecessor from the old cluster, in order to join it")
+	}
+	h.awaitMembers(members[1], 3)
+}
+
+func TestMemberThatMissedDropOfGroup(t *testing.T) {
+	t.Parallel()
+	h := newHarness(t)
+	members := h.members(5)
+	all := h.bootstrap(1, members, members)
+	all[4].Close()
+	for i, s := range all[:4] {
+		h.await("Drop succeeds", func() error { return s.Drop(h.ctx, 0) })
+		if i < 2 { // the last two do not remove themselves
+			h.awaitMembers(members[2], 4-i)
+			h.awaitMembers(members[3], 4-i)
+		}
+	}
+	late := h.open(all[4].dir)
+	if err, want := late.Drop(h.ctx, 0), "stop the agent and delete "+late.dir+"/0"; err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("Drop returned %v, want an error with %q", err, want)
+	}
+
+	if late.Follow(h.ctx, shard.Copy{GroupID: 2, Replica: 5, Members: members, Generation: 1, Notify: func() {}}) == nil {
+		t.Fatal("the member of the dropped group became a member of the new one")
+	}
+	h.bootstrap(2, members, members[:3]) // proves that the first group was dropped
+	h.await("Drop succeeds", func() error { return late.Drop(h.ctx, 0) })
+	h.awaitMembers(members[0], 5)
+}
+
+func TestBootstrapIsRepeatedOnlyIfEtcdNeverStarted(t *testing.T) {
+	t.Parallel()
+	h := newHarness(t)
+	members := h.members(1)
+	s := h.open(t.TempDir(), "--mistyped")
+	h.check(s.Follow(h.ctx, shard.Copy{GroupID: 1, Replica: 1, Members: members, Generation: 1, Notify: func() {}}))
+	h.await("etcd has failed", func() error { return unless(s.logged("etcd has stopped"), "it has not") })
+	restart := func(deleted string) (started bool) {
+		s.Close()
+		if deleted != "" {
+			h.check(os.RemoveAll(filepath.Join(s.dir, deleted)))
+		}
+		s = h.open(s.dir)
+		h.await("the agent has decided", func() error { return unless(s.logged("starting etcd") || s.logged("waiting to join"), "it has not") })
+		return s.logged("starting etcd")
+	}
+	if !restart("") {
+		t.Fatal("the agent does not start etcd after the flag was corrected")
+	}
+	h.put(members[0].Endpoint)
+	for _, deleted := range []string{"0/data/member/wal", "0/data"} {
+		if restart(deleted) {
+			t.Fatalf("the agent started etcd without %s, after it had acknowledged a write", deleted)
+		}
+	}
+}
+
 // storage is a Storage for which the test takes Cairn's part.
 type storage struct {
 	*etcd.Storage
-	dir string
+	dir    string
+	logged func(text string) bool
 }
 
-func (h harness) open(dir string) storage {
-	s, err := etcd.Open(etcd.Config{Dir: dir, Command: []string{"etcd"}, Logger: slog.New(slog.NewTextHandler(h.t.Output(), nil)).With("dir", dir)})
+func (h harness) open(dir string, flags ...string) storage {
+	log, err := os.Create(filepath.Join(h.t.TempDir(), "log"))
+	h.check(err)
+	h.t.Cleanup(func() { _ = log.Close() })
+	logger := slog.New(slog.NewTextHandler(io.MultiWriter(h.t.Output(), log), nil)).With("dir", dir)
+	s, err := etcd.Open(etcd.Config{Dir: dir, Command: append([]string{"etcd"}, flags...), Logger: logger})
 	h.check(err)
 	h.t.Cleanup(s.Close)
-	return storage{s, dir}
+	return storage{s, dir, func(text string) bool {
+		all, err := os.ReadFile(log.Name())
+		h.check(err)
+		return strings.Contains(string(all), text)
+	}}
 }
 
 func (h harness) members(n uint64) (all []shard.Member) {
@@ -144,6 +225,20 @@ func (h harness) put(endpoint string) {
 	h.t.Helper()
 	h.await(endpoint+" accepts a write", func() error {
 		return h.etcd(endpoint, func(ctx context.Context, c *clientv3.Client) error { _, err := c.Put(ctx, "key", ""); return err })
+	})
+}
+
+// awaitMembers waits until a server lists n members.
+func (h harness) awaitMembers(at shard.Member, n int) {
+	h.t.Helper()
+	h.await(fmt.Sprintf("%s lists %d members", at.Endpoint, n), func() error {
+		return h.etcd(at.Endpoint, func(ctx context.Context, c *clientv3.Client) error {
+			list, err := c.MemberList(ctx)
+			if err != nil {
+				return err
+			}
+			return unless(len(list.Members) == n, "it lists %v", list.Members)
+		})
 	})
 }
 

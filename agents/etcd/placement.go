@@ -8,11 +8,14 @@ import (
 	"slices"
 	"strings"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"github.com/cairndb/cairn/shard"
 )
 
 // placement is where Cairn wants the members of a cluster.
 type placement struct {
+	GroupID    uint64 // 0 if version 0.2.0 has stored the placement
 	Generation uint64
 	Epoch      shard.Epoch
 	Self       replica
@@ -27,7 +30,7 @@ type replica struct {
 }
 
 func placementOf(c shard.Copy) (placement, error) {
-	p := placement{Generation: c.Generation, Epoch: c.Epoch}
+	p := placement{GroupID: c.GroupID, Generation: c.Generation, Epoch: c.Epoch}
 	for _, m := range slices.Backward(c.Members) {
 		r, err := replicaOf(c.ID, m)
 		if err != nil {
@@ -69,7 +72,26 @@ func (p placement) peerURLs() (urls []string) {
 	return urls
 }
 
-func (r replica) name() string { return fmt.Sprint("replica-", r.ID) }
+const nameFormat = "replica-%d-group-%d"
+
+// name returns the name of the local member. It tells other agents to which group the cluster belongs.
+func (p placement) name() string {
+	if p.GroupID == 0 {
+		return fmt.Sprint("replica-", p.Self.ID)
+	}
+	return fmt.Sprintf(nameFormat, p.Self.ID, p.GroupID)
+}
+
+// groupOf returns the group that the names of the members state, or 0 if version 0.2.0 has started them all.
+func groupOf(members []*pb.Member) uint64 {
+	for _, m := range members {
+		var id, group uint64
+		if _, err := fmt.Sscanf(m.Name, nameFormat, &id, &group); err == nil {
+			return group
+		}
+	}
+	return 0
+}
 
 // checkPorts returns an error if a port is in use, so that Cairn can choose another node.
 func (r replica) checkPorts() error {
@@ -84,10 +106,10 @@ func (r replica) checkPorts() error {
 }
 
 // initialCluster returns the flags for the first start of a member. etcd ignores the names of the other members.
-func initialCluster(state string, self replica, peerURLs []string) []string {
-	all := self.name() + "=" + self.PeerURL
+func (p placement) initialCluster(state string, peerURLs []string) []string {
+	all := p.name() + "=" + p.Self.PeerURL
 	for i, url := range peerURLs {
-		if url != self.PeerURL {
+		if url != p.Self.PeerURL {
 			all += fmt.Sprintf(",peer-%d=%s", i, url)
 		}
 	}

@@ -40,14 +40,18 @@ type server struct {
 
 var errDataLost = errors.New("the data directory has disappeared")
 
-// start runs etcd until stop is called. The flags of a bootstrap are used once at most: afterwards the member may have voted.
-func (s *server) start(bootstrap []string) {
+// bootstrapMarker exists while a member may bootstrap. etcd prepares its first WAL in wal.tmp, which it empties first and then renames. So etcd itself deletes
+// the marker before the member can vote, and no loss of data can bring it back.
+const bootstrapMarker = "data/member/wal.tmp/bootstrap"
+
+// start runs etcd until stop is called.
+func (s *server) start() {
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	s.stop = func() { cancel(); wg.Wait() }
 	wg.Go(func() {
-		if bootstrap != nil || s.hasData() {
-			s.run(ctx, bootstrap)
+		if s.hasData() {
+			s.run(ctx, nil)
 		}
 		for waiting := ""; ctx.Err() == nil; pause(ctx, retryInterval) {
 			if flags, err := s.prepare(ctx); err == nil {
@@ -63,6 +67,9 @@ func (s *server) start(bootstrap []string) {
 // prepare returns the flags with which etcd may start, or what it waits for.
 func (s *server) prepare(ctx context.Context) ([]string, error) {
 	p := s.current()
+	if _, err := os.Stat(s.path(bootstrapMarker)); err == nil && p.Epoch == 0 { // Cairn changes no members before it knows a leader, so all get the same list
+		return append(p.initialCluster("new", p.peerURLs()), fmt.Sprint("--initial-cluster-token=", p.GroupID)), nil
+	}
 	v, err := survey(ctx, p)
 	if err != nil && s.hasData() { // the quorum may depend on this member
 		return nil, ctx.Err()
@@ -92,7 +99,7 @@ func (s *server) prepare(ctx context.Context) ([]string, error) {
 			}
 		}
 	}
-	return initialCluster("existing", p.Self, peerURLs), os.RemoveAll(s.path("data"))
+	return p.initialCluster("existing", peerURLs), os.RemoveAll(s.path("data"))
 }
 
 // run runs etcd, and reports why it has stopped.
@@ -122,7 +129,7 @@ func (s *server) run(ctx context.Context, flags []string) {
 
 func (s *server) exec(ctx context.Context, flags []string) error {
 	s.mu.Lock()
-	self, err := s.placement.Self, s.save() // the whole directory may have disappeared
+	self, name, err := s.placement.Self, s.placement.name(), s.save() // the whole directory may have disappeared
 	s.mu.Unlock()
 	if err != nil {
 		return err
@@ -133,7 +140,7 @@ func (s *server) exec(ctx context.Context, flags []string) error {
 	}
 	defer log.Close()
 	cmd := exec.CommandContext(ctx, s.command[0], slices.Concat(s.command[1:], []string{
-		"--name=" + self.name(), "--data-dir=" + s.path("data"), "--pre-vote",
+		"--name=" + name, "--data-dir=" + s.path("data"), "--pre-vote",
 		"--listen-client-urls=" + self.ClientURL, "--advertise-client-urls=" + self.ClientURL,
 		"--listen-peer-urls=" + self.PeerURL, "--initial-advertise-peer-urls=" + self.PeerURL,
 		"--initial-cluster-state=existing", // unless flags override it: etcd must not create a cluster if its data has just disappeared
@@ -212,6 +219,9 @@ func (s *server) leave(ctx context.Context) error {
 		return nil
 	}
 	v, err := survey(ctx, p)
+	if errors.Is(err, errGroupDropped) {
+		return nil
+	}
 	if err != nil || v.member(p.Self) == nil {
 		return err
 	}
@@ -224,6 +234,8 @@ func (s *server) follow(p placement, notify func()) error {
 	switch old := s.placement; {
 	case old.Self.ID != 0 && old.Self.ID != p.Self.ID:
 		return fmt.Errorf("%s belongs to replica %d, not %d: stop the agent and delete it", s.dir, old.Self.ID, p.Self.ID)
+	case old.GroupID != 0 && old.GroupID != p.GroupID:
+		return fmt.Errorf("%s belongs to an earlier group with this name: stop the agent and delete it", s.dir)
 	case p.Generation < old.Generation:
 		return fmt.Errorf("generation %d is outdated", p.Generation)
 	}
