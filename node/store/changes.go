@@ -17,31 +17,23 @@ import (
 	"github.com/cairndb/cairn/meta/watchhub"
 )
 
-// Changes returns a page of the changes in a span that the local replica has applied. It does not wait; see Await. The replica may be frozen
+// Changes returns a page of the changes in a span that the local replica has applied. It does not wait for changes; see AwaitChanges. The replica may be frozen
 // or lag behind: what it has up to its revision is complete within its span. As in Read, the engine is read without a lock, and Changes
 // retries after a compaction, a snapshot or a change of the span.
 func (s *Store) Changes(id base.RangeID, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
 	for {
-		r := s.replica(id)
-		if r == nil {
-			return nil, &base.RangeMoved{Range: id}
+		r, view, err := s.beginRead(id)
+		if err != nil {
+			return nil, err
 		}
-		view := s.viewOf(id, r)
-		if view == nil {
-			return nil, &base.RangeMoved{Range: id}
-		}
-		resp, err := s.changesOf(view, req)
-		if s.replica(id) != r {
-			continue
-		}
-		now := s.viewOf(id, r)
-		if now != nil && now.Counters.Compacted == view.Counters.Compacted && desc.SameSpan(now.Descriptor, view.Descriptor) {
+		resp, err := s.changesOf(r, view, req)
+		if s.readIsValid(id, r, view) {
 			return resp, err
 		}
 	}
 }
 
-func (s *Store) changesOf(view *apply.View, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
+func (s *Store) changesOf(r *replica, view *apply.View, req *rangepb.ChangesRequest) (*rangepb.ChangesResponse, error) {
 	d := view.Descriptor
 	if !desc.Contains(d, base.KeyspaceID(req.KeyspaceId), req.Start) {
 		return nil, &base.RangeMoved{Range: base.RangeID(d.RangeId), Descriptors: []*metapb.RangeDescriptor{d}}
@@ -61,7 +53,7 @@ func (s *Store) changesOf(view *apply.View, req *rangepb.ChangesRequest) (*range
 	if req.MostBytes > 0 {
 		most = min(most, req.MostBytes)
 	}
-	page, err := s.changes(view, eval.ChangesRequest{
+	page, err := s.changes(r, view, eval.ChangesRequest{
 		Start: resp.Start, End: resp.End, From: base.Revision(req.From), FromSub: req.FromSub, FromKey: req.FromKey,
 		MostBytes: int(most), Cut: req.Cut, Prev: req.PrevKv,
 	})

@@ -36,7 +36,7 @@ func (r *cachedPage) has(ks base.KeyspaceID, req *eval.ChangesRequest) bool {
 }
 
 // changes reads a page of changes from the published state of a range.
-func (s *Store) changes(view *apply.View, req eval.ChangesRequest) (eval.ChangesPage, error) {
+func (s *Store) changes(from *replica, view *apply.View, req eval.ChangesRequest) (eval.ChangesPage, error) {
 	env := view.Env()
 	if req.From >= env.Counters.Compacted {
 		if r := s.changesCache.find(env.Keyspace, &req, env.Counters.Revision, s.Now()); r != nil {
@@ -53,7 +53,7 @@ func (s *Store) changes(view *apply.View, req eval.ChangesRequest) (eval.Changes
 		return eval.ChangesPage{}, err
 	}
 	page := r.page.Part(req)
-	if page.Next < r.page.Next {
+	if page.Next < r.page.Next && s.readIsValid(env.Range, from, view) {
 		s.changesCache.keep(r)
 	}
 	return page, nil

@@ -26,26 +26,48 @@ import (
 // that left the span.
 func (s *Store) Read(id base.RangeID, req, out proto.Message) error {
 	for {
-		r := s.replica(id)
-		if r == nil {
-			return &base.RangeMoved{Range: id}
+		r, view, err := s.beginRead(id)
+		if err != nil {
+			return err
 		}
-		view := s.viewOf(id, r)
-		if view == nil {
-			return &base.RangeMoved{Range: id}
-		}
-		err := s.evaluate(view, req, out)
-		if s.replica(id) != r {
-			continue // it was removed, or replaced by a snapshot, during the read
-		}
-		now := s.viewOf(id, r)
-		if now != nil && now.Counters.Compacted == view.Counters.Compacted && desc.SameSpan(now.Descriptor, view.Descriptor) {
+		err = s.evaluate(view, req, out)
+		if s.readIsValid(id, r, view) {
 			if err == nil {
 				s.countRead(id, r, req, out)
 			}
 			return err
 		}
 	}
+}
+
+// beginRead returns a replica and the view at which to read it. It waits while a snapshot of the range is ingested.
+func (s *Store) beginRead(id base.RangeID) (*replica, *apply.View, error) {
+	for r := s.replica(id); r != nil; r = s.replica(id) {
+		replaced := r.replacing.Load()
+		if replaced == nil {
+			if view := s.viewOf(id, r); view != nil {
+				return r, view, nil
+			}
+			break
+		}
+		select {
+		case <-*replaced:
+		case <-s.stopped:
+		}
+		if s.replica(id) == r { // a failed installation stops the store too
+			return nil, nil, base.ErrStopped
+		}
+	}
+	return nil, nil, &base.RangeMoved{Range: id}
+}
+
+// readIsValid reports whether the engine has had all data of the view since beginRead returned it.
+func (s *Store) readIsValid(id base.RangeID, r *replica, view *apply.View) bool {
+	if r.replacing.Load() != nil || s.replica(id) != r {
+		return false
+	}
+	now := s.viewOf(id, r)
+	return now != nil && now.Counters.Compacted == view.Counters.Compacted && desc.SameSpan(now.Descriptor, view.Descriptor)
 }
 
 func (s *Store) evaluate(view *apply.View, req, out proto.Message) error {

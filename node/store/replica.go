@@ -27,6 +27,9 @@ type replica struct {
 	// committed is the commit index that a leader with a lease knows: no follower can have applied more.
 	committed atomic.Uint64
 	load      atomic.Pointer[loadStats] // nil while the range is idle
+	// replacing is set before a snapshot is ingested: from then on, view may not match the engine. The channel is closed when the next replica is
+	// published, or the installation has failed.
+	replacing atomic.Pointer[chan struct{}]
 }
 
 // publish shows the state machine's state to readers. It reports whether the compactor may have work, because the compaction mark has

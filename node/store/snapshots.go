@@ -177,10 +177,15 @@ func (sn *snapshots) replaceState(ap *raftgroup.Append, st *staged) (subsumedRep
 	return subsumedReplicas, true, sn.ingest(ap.Range, append(own, st.paths...), excise)
 }
 
-// ingest ingests the tables and publishes the new state. It excludes compaction steps.
+// ingest ingests the tables and publishes the new state. It excludes compaction steps, and reads of the range.
 func (sn *snapshots) ingest(id base.RangeID, paths []string, excise engine.Span) error {
 	sn.s.compactor.step.Lock()
 	defer sn.s.compactor.step.Unlock()
+	if old := sn.s.replica(id); old != nil {
+		replaced := make(chan struct{})
+		defer close(replaced)
+		old.replacing.Store(&replaced)
+	}
 	if err := sn.s.eng.Ingest(paths, excise); err != nil {
 		return fmt.Errorf("%s: ingest snapshot: %w", id, err)
 	}
