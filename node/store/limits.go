@@ -71,6 +71,10 @@ const (
 	snapshotAttempts = 8
 	// snapshotRetryMin is the pause before a broken snapshot stream is reopened. It doubles with each attempt.
 	snapshotRetryMin = 100 * time.Millisecond
+	// snapshotStallTime is how long a sender waits for a receiver that makes no progress, while other snapshots may wait for its slot. A working disk
+	// takes snapshotCreditBytes much sooner. At the end, the receiver also gets the time to read all files at snapshotVerifyBytesPerSecond.
+	snapshotStallTime            = time.Minute
+	snapshotVerifyBytesPerSecond = 4 << 20
 	// snapshotResumeWithin is how long a receiver keeps a partial snapshot after its stream broke. The longest pause between two of the sender's
 	// snapshotAttempts is 6.4 s.
 	snapshotResumeWithin = 30 * time.Second

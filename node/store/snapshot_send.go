@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -15,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/apply"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
@@ -52,6 +54,9 @@ func (sn *snapshots) sendOne(ctx context.Context, m raftgroup.Message, p *sendPr
 		return err
 	}
 	defer sn.out.Release(1)
+	if err := sn.checkReceiver(m, p); err != nil {
+		return err
+	}
 	for {
 		format := sn.formatFor(m.ToNode)
 		err := sn.sendAs(ctx, m, p, format)
@@ -60,6 +65,20 @@ func (sn *snapshots) sendOne(ctx context.Context, m raftgroup.Message, p *sendPr
 			return err
 		}
 	}
+}
+
+// checkReceiver returns an error if a send would only keep its slot from others: the replica was removed, or its node is down and has nothing to resume.
+// Raft requests the next snapshot only after the replica has responded again.
+func (sn *snapshots) checkReceiver(m raftgroup.Message, p *sendProgress) error {
+	if v := sn.s.View(m.Range); v != nil && uint64(m.ToReplica) < v.Descriptor.NextReplicaId &&
+		desc.ReplicaOn(v.Descriptor, m.ToNode).GetReplicaId() != uint64(m.ToReplica) {
+		return fmt.Errorf("replica %d was removed", m.ToReplica)
+	}
+	down := func(peer transport.PeerStatus) bool { return peer.Node == m.ToNode && !peer.Up }
+	if p.sent.Load() == 0 && slices.ContainsFunc(sn.s.transport.Peers(), down) {
+		return fmt.Errorf("%w: %s", transport.ErrUnreachable, m.ToNode)
+	}
+	return nil
 }
 
 // formatFor returns the newest table format that this node and, as far as known, the other one can read.
@@ -92,7 +111,10 @@ func (sn *snapshots) sendAs(ctx context.Context, m raftgroup.Message, p *sendPro
 	for attempt := 1; ; attempt++ {
 		err := sn.stream(ctx, m.ToNode, offer, files, p)
 		var refused *refusedError
-		if err == nil || errors.As(err, &refused) || ctx.Err() != nil || attempt == snapshotAttempts {
+		if err == nil || errors.As(err, &refused) || errors.Is(err, errStalled) || ctx.Err() != nil || attempt == snapshotAttempts {
+			return err
+		}
+		if err := sn.checkReceiver(m, p); err != nil {
 			return err
 		}
 		sn.s.cfg.Logger.Info("snapshot stream broke; resuming", "range", m.Range, "to", m.ToNode, "error", err)
@@ -155,14 +177,47 @@ type refusedError struct{ why string }
 
 func (e *refusedError) Error() string { return "refused: " + e.why }
 
-// stream sends the data that the receiver is missing over one stream.
+var errStalled = errors.New("the receiver makes no progress: check its disk")
+
+// timedStream runs a timer while a call waits for the receiver.
+type timedStream struct {
+	transport.Stream
+	timer *time.Timer
+	limit time.Duration
+}
+
+// Send implements transport.Stream.
+func (s *timedStream) Send(message []byte) error {
+	s.timer.Reset(s.limit)
+	defer s.timer.Stop()
+	return s.Stream.Send(message)
+}
+
+// Recv implements transport.Stream.
+func (s *timedStream) Recv() ([]byte, error) {
+	s.timer.Reset(s.limit)
+	defer s.timer.Stop()
+	return s.Stream.Recv()
+}
+
+// stream sends the data that the receiver is missing over one stream. It returns errStalled if it waits too long for the receiver.
 func (sn *snapshots) stream(ctx context.Context, to base.NodeID, offer *rangepb.SnapshotOffer, files []engine.File, p *sendProgress) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	timer := time.AfterFunc(snapshotStallTime, func() { cancel(errStalled) })
+	defer timer.Stop()
 	bs, err := sn.s.transport.OpenStream(ctx, to, transport.Snapshots)
-	if err != nil {
-		return err
+	if err == nil {
+		err = sn.transfer(ctx, &timedStream{bs, timer, snapshotStallTime}, to, offer, files, p)
 	}
+	if err != nil && errors.Is(context.Cause(ctx), errStalled) {
+		return errStalled
+	}
+	return err
+}
+
+// transfer sends the offer and the chunks, and waits until the receiver has verified them.
+func (sn *snapshots) transfer(ctx context.Context, bs *timedStream, to base.NodeID, offer *rangepb.SnapshotOffer, files []engine.File, p *sendProgress) error {
 	if err := sendMsg(bs, &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Offer{Offer: offer}}); err != nil {
 		return err
 	}
@@ -189,6 +244,7 @@ func (sn *snapshots) stream(ctx context.Context, to base.NodeID, offer *rangepb.
 	if err := c.run(ctx); err != nil {
 		return err
 	}
+	bs.limit += time.Duration(p.sent.Load()/snapshotVerifyBytesPerSecond) * time.Second
 	if err := sendMsg(bs, &rangepb.SnapshotMessage{Body: &rangepb.SnapshotMessage_Done{Done: &rangepb.SnapshotDone{}}}); err != nil {
 		return err
 	}
