@@ -37,8 +37,7 @@ func (s *Store) subsume(b engine.Batch, results []apply.Result) error {
 	return nil
 }
 
-// subsumeOne checks the engine's state, not the published one: a replica that is being destroyed is no longer published, but its keys exist while
-// s.lifecycleMu is held.
+// subsumeOne checks the engine's state, because the published one may lag behind it.
 func (s *Store) subsumeOne(b engine.Batch, left base.RangeID, right *kvpb.FrozenRange) error {
 	id := base.RangeID(right.Descriptor_.RangeId)
 	held, err := apply.ReadView(s.eng, id)

@@ -179,10 +179,8 @@ func inSequence(fs []func() error) func() error {
 	}
 }
 
-// retire forgets a replica that is being destroyed. It also drops queued Applied events, whose indexes would be wrong for a new replica
-// of the range.
+// retire drops the queued Applied events of a replica that is being destroyed. Their indexes would be wrong for a new replica of the range.
 func (w *worker) retire(id base.RangeID) {
-	w.s.forget(id)
 	w.box.put(func(ev *raftgroup.Events) {
 		ev.Applied = slices.DeleteFunc(ev.Applied, func(a raftgroup.Applied) bool { return a.Range == id })
 	})
@@ -193,6 +191,11 @@ func (w *worker) write(appends []raftgroup.Append, waits *[]func() error) error 
 	if slices.ContainsFunc(appends, func(a raftgroup.Append) bool { return a.ReplicaID != 0 || a.Destroy != 0 }) {
 		w.s.lifecycleMu.Lock()
 		defer w.s.lifecycleMu.Unlock()
+		for i := range appends {
+			if appends[i].Destroy != 0 {
+				w.s.forget(appends[i].Range) // under the lock, or a split could publish the replica again before its data is deleted
+			}
+		}
 	}
 	b := w.s.eng.NewBatch()
 	mustSync, err := w.appender.write(b, appends)
