@@ -169,6 +169,53 @@ func TestOpenReturnsDiskErrors(t *testing.T) {
 	}
 }
 
+// TestStagedFilesDoNotBlockOpen: the disk is full as long as a snapshot's file from the previous run exists.
+func TestStagedFilesDoNotBlockOpen(t *testing.T) {
+	mem := vfs.NewMem()
+	p, _, err := openOn(mem)
+	if err != nil {
+		t.Fatal(err)
+	}
+	set(t, p, "a")
+	staged := filepath.Join(p.StagingDir(), "in", "table")
+	f, err := p.CreateFile(staged)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(f.Close(), p.Close()); err != nil {
+		t.Fatal(err)
+	}
+	p, _, err = openOn(errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
+		if op.Kind == errorfs.OpFileWrite {
+			if _, err := mem.Stat(staged); err == nil {
+				return syscall.ENOSPC
+			}
+		}
+		return nil
+	})))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer p.Close()
+	if _, err := p.Get([]byte("a")); err != nil {
+		t.Error(err)
+	}
+}
+
+// TestFailedOpenKeepsForeignFiles: a directory that is not a store may have a subdirectory named staging.
+func TestFailedOpenKeepsForeignFiles(t *testing.T) {
+	mem := vfs.NewMem()
+	if err := mem.MkdirAll("other/staging", 0o755); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := engine.OpenPebble(engine.PebbleConfig{Dir: "other", FS: mem, MustExist: true}); err == nil {
+		t.Fatal("OpenPebble without a store: got no error")
+	}
+	if _, err := mem.Stat("other/staging"); err != nil {
+		t.Error(err)
+	}
+}
+
 // TestCorruptTableStopsStore: a corrupt table causes a base.Corruption error for the reader and for OnFatal, and stops the store.
 func TestCorruptTableStopsStore(t *testing.T) {
 	mem := vfs.NewMem()

@@ -109,6 +109,9 @@ func OpenPebble(cfg PebbleConfig) (*Pebble, error) {
 	if err := p.lockDir(); err != nil {
 		return nil, err
 	}
+	if !cfg.ReadOnly {
+		p.freeStagedSpace()
+	}
 	p.cache = pebble.NewCache(cfg.CacheBytes)
 	if err := p.openDB(); err != nil {
 		if p.life.cause() != nil {
@@ -145,6 +148,14 @@ func (p *Pebble) lockDir() (err error) {
 		return fmt.Errorf("lock store: %w", err)
 	}
 	return fmt.Errorf("the store is in use by another process (%w)", err)
+}
+
+// freeStagedSpace deletes the staged files of an existing store, because opening it needs disk space. The WAL never refers to them: Pebble links a
+// table into the store, durably, before it logs the ingestion.
+func (p *Pebble) freeStagedSpace() {
+	if store, err := pebble.Peek(p.cfg.Dir, p.cfg.FS); err == nil && store.Exists {
+		_ = p.cfg.FS.RemoveAll(p.StagingDir()) // OpenPebble repeats it, and returns the error
+	}
 }
 
 // openDB opens Pebble in a goroutine of its own, because a fatal error blocks the goroutine that hits it.
