@@ -56,3 +56,36 @@ func TestMergeWhileRightReplicaWakes(t *testing.T) {
 	n.turn()
 	n.expectMerged("a", "x")
 }
+
+// removeHook calls hook once, when staged files are removed.
+type removeHook struct {
+	engine.Engine
+	hook func()
+}
+
+func (h *removeHook) RemoveAll(path string) error {
+	if f := h.hook; f != nil {
+		h.hook = nil
+		f()
+	}
+	return h.Engine.RemoveAll(path)
+}
+
+// The left applier applies the merge right after a snapshot of the right range was ingested. That is no corruption either.
+func TestMergeRightAfterSnapshotOfRightRange(t *testing.T) {
+	h := &removeHook{}
+	n := newSplitNodeOn(t, func(e engine.Engine) engine.Engine { h.Engine = e; return h }, func(engine.Writer) {})
+	n.s.cfg.OnFatal = func(err error) { t.Errorf("store stopped: %v", err) }
+	right := n.splitAndFreeze()
+	lefts := n.commitOnly(leftRange, n.mergeCommand(right))
+	_, err := (&behind{splitNode: n, ahead: newAhead(t)}).offer(right.Descriptor_)
+	must(t, err)
+	h.hook = lefts.once
+	_, err = n.h.Pass(nil)
+	must(t, err)
+	if st := n.s.SnapshotStats(); st.Installed != 1 || n.s.Has(rightRange) {
+		t.Fatalf("got %+v, ranges %v; want the snapshot installed and its range merged", st, n.s.Ranges())
+	}
+	n.turn()
+	n.expectMerged("a") // the snapshot is empty
+}

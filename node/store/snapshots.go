@@ -124,17 +124,13 @@ func (sn *snapshots) install(ap *raftgroup.Append) error {
 	if st == nil {
 		return fmt.Errorf("%s: cannot install snapshot %x: it is not staged", ap.Range, ap.Token)
 	}
-	subsumedReplicas, alive, err := sn.replaceState(ap, st)
+	subsumedReplicas, view, err := sn.replaceState(ap, st)
 	if err != nil {
 		return err
 	}
 	sn.drop(ap.Token)
-	if !alive {
+	if view == nil {
 		return nil
-	}
-	r := sn.s.replica(ap.Range)
-	if r == nil || r.sm.AppliedIndex() != ap.Snapshot.GetIndex() || r.sm.AppliedTerm() != ap.Snapshot.GetTerm() {
-		return &base.Corruption{Where: ap.Range.String(), Cause: fmt.Errorf("snapshot %x does not contain the announced index and term", ap.Token)}
 	}
 	sn.count(func(c *SnapshotStats) { c.Installed++ })
 	sn.s.cfg.Logger.Info("snapshot installed", "range", ap.Range, "index", ap.Snapshot.GetIndex())
@@ -143,7 +139,6 @@ func (sn *snapshots) install(ap *raftgroup.Append) error {
 	for _, d := range subsumedReplicas {
 		sn.s.endSubsumed(d)
 	}
-	view := sn.s.viewOf(ap.Range, r)
 	sn.s.worker(ap.Range).box.put(func(ev *raftgroup.Events) {
 		ev.Applied = append(ev.Applied, raftgroup.Applied{Range: ap.Range, Index: view.AppliedIndex, Descriptor: view.Descriptor})
 	})
@@ -152,29 +147,36 @@ func (sn *snapshots) install(ap *raftgroup.Append) error {
 
 // replaceState ingests a snapshot's tables and the matching Raft state. Local replicas whose ranges were merged into the snapshot's end with it, as if
 // this node had applied the merges (merge.go). If the range itself was merged here while the snapshot was in transit, replaceState does nothing and
-// returns false for alive.
-func (sn *snapshots) replaceState(ap *raftgroup.Append, st *staged) (subsumedReplicas []*metapb.RangeDescriptor, alive bool, err error) {
+// returns no view. Otherwise it returns the new one, because a merge may end the replica as soon as lifecycleMu is released.
+func (sn *snapshots) replaceState(ap *raftgroup.Append, st *staged) (subsumedReplicas []*metapb.RangeDescriptor, view *apply.View, err error) {
 	sn.s.lifecycleMu.Lock()
 	defer sn.s.lifecycleMu.Unlock()
 	dead, err := readUint(sn.s.eng, keys.RaftTombstone(ap.Range))
 	if err != nil || base.ReplicaID(dead) > ap.ReplicaID {
-		return nil, false, err
+		return nil, nil, err
 	}
 	if subsumedReplicas, err = sn.s.subsumedReplicas(st.desc); err != nil {
-		return nil, false, fmt.Errorf("%s: cannot install the staged snapshot: %w", ap.Range, err) // a staged snapshot reserves its span, so no other replica can be created there
+		return nil, nil, fmt.Errorf("%s: cannot install the staged snapshot: %w", ap.Range, err) // a staged snapshot reserves its span, so no other replica can be created there
 	}
 	excise, err := sn.s.exciseSpan(st.desc, subsumedReplicas)
 	if err != nil {
-		return nil, false, err
+		return nil, nil, err
 	}
 	own, err := sn.writeRaftTables(st.dir, ap, subsumedReplicas)
 	if err != nil {
-		return nil, false, fmt.Errorf("%s: write Raft state of snapshot: %w", ap.Range, err)
+		return nil, nil, fmt.Errorf("%s: write Raft state of snapshot: %w", ap.Range, err)
 	}
 	for _, d := range subsumedReplicas {
 		sn.s.hideSubsumed(base.RangeID(d.RangeId))
 	}
-	return subsumedReplicas, true, sn.ingest(ap.Range, append(own, st.paths...), excise)
+	if err := sn.ingest(ap.Range, append(own, st.paths...), excise); err != nil {
+		return nil, nil, err
+	}
+	view = sn.s.View(ap.Range)
+	if view == nil || view.AppliedIndex != ap.Snapshot.GetIndex() || view.AppliedTerm != ap.Snapshot.GetTerm() {
+		return nil, nil, &base.Corruption{Where: ap.Range.String(), Cause: fmt.Errorf("snapshot %x does not contain the announced index and term", ap.Token)}
+	}
+	return subsumedReplicas, view, nil
 }
 
 // ingest ingests the tables and publishes the new state. It excludes compaction steps, and reads of the range.
