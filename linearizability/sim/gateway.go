@@ -535,6 +535,7 @@ func (g *gateway) onPeerDown(to base.NodeID, life base.Incarnation) {
 		if c.write {
 			g.end(c, nil, &base.Ambiguous{Cause: errors.New("connection lost")})
 		} else {
+			c.multi.repeated = true
 			g.onError(c, &base.NotLeader{})
 		}
 	}

@@ -25,6 +25,7 @@ type multiRange struct {
 	barrier        *raftgroup.BarrierID // this call acquires a write barrier
 	throughBarrier *raftgroup.BarrierID // this call bumps the revision of a range through its write barrier
 	lastNode       base.NodeID          // node that the call was last sent to
+	repeated       bool                 // this call was sent again without a response
 }
 
 // startMultiRangeRead handles the error of a call that spans several ranges. It returns false if such a call is not allowed.
@@ -84,7 +85,7 @@ func (g *gateway) execute(c *call, a multirange.Request) {
 		x := multirange.Response{Err: err}
 		switch m := m.(type) {
 		case *rangepb.BlockWritesResponse:
-			x.Grant = &multirange.Grant{Node: s.multi.lastNode, Descriptor: m.Descriptor_, Revision: m.Revision, Locked: m.Locked}
+			x.Grant = &multirange.Grant{Node: s.multi.lastNode, Descriptor: m.Descriptor_, Revision: m.Revision, Locked: m.Locked, Repeated: s.multi.repeated}
 		case *pb.RangeResponse:
 			x.Response = m
 		}

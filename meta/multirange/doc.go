@@ -37,6 +37,8 @@
 //   - A deposed leader may grant a barrier, but its raise is never committed.
 //   - If the leader fails between grant and raise, its successor does not know the barrier, and rejects the raise.
 //   - A raise through an expired barrier is rejected, even if no write happened.
+//   - A second request of the same attempt may replace an expired barrier, and the raise would pass. So the read starts again if two grants of a range
+//     differ, or if a request for a barrier was not answered.
 //   - If the response to a raise is lost, the raise may have been applied. The read starts again.
 //   - A range that splits before the grant returns its smaller span, and the reader blocks the rest. After the grant, splits wait.
 //   - The barriers of a failed reader expire after raftgroup.BarrierDuration.

@@ -51,6 +51,7 @@ type Grant struct {
 	Descriptor *metapb.RangeDescriptor
 	Revision   int64
 	Locked     bool // the range has prepared a transaction, and is not blocked
+	Repeated   bool // an earlier copy of the request was not answered, and may still arrive
 }
 
 // Response is the response to a Request.
@@ -137,7 +138,10 @@ func (r *Read) Next(find Find) []Request {
 		r.id.Try++
 		asks = r.block(find)
 	case blocking:
-		if asks = r.checkGrants(find); r.failed != nil {
+		if asks = r.checkGrants(find); r.phase == ended { // too many ranges
+			return slices.DeleteFunc(asks, func(a Request) bool { return a.Kind != Release })
+		}
+		if r.failed != nil {
 			asks = r.retry()
 		}
 	case raising:
@@ -209,13 +213,25 @@ func (r *Read) fail(err error) {
 }
 
 // addGrant records a grant. Requests for two keys may reach the same range if the cache was stale.
+//
+// All barriers of an attempt have one ID, so a raise passes any of them. The attempt fails if a range may hold one at another state than the recorded one.
 func (r *Read) addGrant(g *Grant) {
+	if g.Repeated {
+		r.fail(errBarrierReplaced())
+	}
 	for _, o := range r.grants {
 		if o.Node == g.Node && o.Descriptor.RangeId == g.Descriptor.RangeId {
+			if o.Revision != g.Revision || o.Locked != g.Locked || !proto.Equal(o.Descriptor, g.Descriptor) {
+				r.fail(errBarrierReplaced())
+			}
 			return
 		}
 	}
 	r.grants = append(r.grants, g)
+}
+
+func errBarrierReplaced() error {
+	return &base.Throttled{What: "read of several ranges whose write barriers were interrupted", RetryAfter: base.ThrottleRetry}
 }
 
 // block requests barriers for the known ranges of the span. If one is unknown, its grant shows where the next range begins.

@@ -25,7 +25,7 @@ import (
 //
 //	known               the ranges known to the reader, one per line: ID START END, "-" for no bound
 //	read KEY END [revision=N] [limit=N]
-//	1 grant ID START END REVISION          response to request 1; only the response to the last open request prints something
+//	1 grant ID START END REVISION [locked] response to request 1; only the response to the last open request prints something
 //	1 ok                                   success of a bump or pause
 //	1 kvs REVISION a b c                   keys of a part
 //	1 several | moved | compacted | future | throttled | ambiguous
@@ -123,7 +123,7 @@ func (s *story) answer(f []string) {
 	x := Response{Err: refusals[f[1]]}
 	switch f[1] {
 	case "grant":
-		x.Grant = &Grant{Node: base.NodeID(s.number(f[2])), Descriptor: s.rangeOf(f[2:5]), Revision: s.number(f[5])}
+		x.Grant = &Grant{Node: base.NodeID(s.number(f[2])), Descriptor: s.rangeOf(f[2:5]), Revision: s.number(f[5]), Locked: slices.Contains(f, "locked")}
 	case "kvs":
 		x.Response = &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: s.number(f[2])}, Count: int64(len(f) - 3)}
 		for _, k := range f[3:] {
@@ -231,6 +231,26 @@ func TestReadOverTooManyRangesIsRejected(t *testing.T) {
 	var throttled *base.Throttled
 	if _, err, done := r.Result(); !done || !errors.As(err, &throttled) {
 		t.Errorf("got done %t, error %v", done, err)
+	}
+
+	// The reader knows only some of the ranges at first, so it holds barriers when it reaches the limit.
+	const cached = 8000
+	r = New(space, &pb.RangeRequest{Key: known[0].Start, RangeEnd: []byte{0}}, raftgroup.BarrierID{})
+	blocks := r.Next(func(key []byte) *metapb.RangeDescriptor {
+		if bytes.Compare(key, known[cached].Start) >= 0 {
+			return nil
+		}
+		return find(key)
+	})
+	for _, a := range blocks {
+		r.OnResponse(a, Response{Grant: &Grant{Node: 1, Descriptor: find(a.Key)}})
+	}
+	asks := r.Next(find)
+	if len(asks) != len(blocks) || slices.ContainsFunc(asks, func(a Request) bool { return a.Kind != Release }) {
+		t.Errorf("got %d requests, want %d releases", len(asks), len(blocks))
+	}
+	if _, err, done := r.Result(); !done || !errors.As(err, &throttled) {
+		t.Errorf("with barriers: got done %t, error %v", done, err)
 	}
 }
 

@@ -30,10 +30,13 @@ func (r *Router) blockWrites(ctx context.Context, ks base.KeyspaceID, a *multira
 	}
 	granted, at := &rangepb.BlockWritesResponse{}, base.NodeID(0)
 	var refused *base.Throttled
+	repeated := false
 	err = r.each(ctx, ks, a.Key, func(to target) error {
 		var err error
 		if at = to.node; at != r.cfg.Node {
-			err = r.stream(at).call(ctx, to.id, rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES, body, granted)
+			var unanswered bool
+			unanswered, err = r.stream(at).exchange(ctx, to.id, rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES, body, granted)
+			repeated = repeated || unanswered
 		} else {
 			var m proto.Message
 			m, err = r.store.Wait(ctx, func(until base.Instant, done store.Done) { r.store.BlockWrites(to.id, a.ID, ks, a.Key, until, done) })
@@ -52,7 +55,7 @@ func (r *Router) blockWrites(ctx context.Context, ks base.KeyspaceID, a *multira
 	case err != nil:
 		return nil, err
 	}
-	return &multirange.Grant{Node: at, Descriptor: granted.Descriptor_, Revision: granted.Revision, Locked: granted.Locked}, nil
+	return &multirange.Grant{Node: at, Descriptor: granted.Descriptor_, Revision: granted.Revision, Locked: granted.Locked, Repeated: repeated}, nil
 }
 
 // bumpBlocked raises the revision of a range through its barrier, and removes that. Only the node that granted the barrier can do it.

@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -271,5 +273,50 @@ func TestSeveralRangesAreReadInSpiteOfFailures(t *testing.T) {
 	must(t, err)
 	if len(resp.Kvs) != 3 || lost != 3 {
 		t.Errorf("read %d keys while %d responses were lost, want 3 and 3", len(resp.Kvs), lost)
+	}
+}
+
+// A request for a barrier that was not answered may still arrive, and replace an expired barrier of the same ID. So no bump may use that ID.
+func TestUnansweredBarrierIsNotUsed(t *testing.T) {
+	c := routertest.New(t, 2, nil)
+	c.Shard(2)
+	var unanswered atomic.Pointer[rangepb.BarrierID]
+	c.Intercept(func(m routertest.Message) routertest.Fate {
+		for _, q := range m.Requests {
+			block, bump := &rangepb.BlockWritesRequest{}, &rangepb.UnblockWritesRequest{}
+			switch {
+			case q.Kind == rangepb.RequestKind_REQUEST_KIND_BLOCK_WRITES && proto.Unmarshal(q.Body, block) == nil:
+				if unanswered.CompareAndSwap(nil, block.Id) {
+					return routertest.Break
+				}
+			case q.Kind == rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES && proto.Unmarshal(q.Body, bump) == nil:
+				if len(bump.Command) > 0 && proto.Equal(bump.Id, unanswered.Load()) {
+					t.Errorf("a bump uses barrier %v, for which a request was not answered", bump.Id)
+				}
+			}
+		}
+		return routertest.Deliver
+	})
+	_, err := c.Nodes[2].Range(c.Context(), sharded, all)
+	must(t, err)
+	if unanswered.Load() == nil {
+		t.Error("the read requested no barrier")
+	}
+}
+
+// A serializable read from a local replica succeeds at a revision that only another range has reached.
+func TestSerializableReadAtRevisionOfOtherRange(t *testing.T) {
+	c, n := newTxnCluster(t)
+	put(t, c, n, sharded, "0", "x")
+	put(t, c, n, sharded, "1a", "x")
+	revision := put(t, c, n, sharded, "1a", "y")
+	resp, err := c.Nodes[1].Range(c.Context(), sharded, &pb.RangeRequest{Key: []byte("0"), Revision: revision, Serializable: true})
+	must(t, err)
+	if len(resp.Kvs) != 1 {
+		t.Errorf("read %d keys, want 1", len(resp.Kvs))
+	}
+	_, err = c.Nodes[1].Range(c.Context(), sharded, &pb.RangeRequest{Key: []byte("0"), Revision: 1 << 60, Serializable: true})
+	if !multirange.IsFutureRevision(err) {
+		t.Errorf("Range() at a future revision = %v, want it rejected as such", err)
 	}
 }

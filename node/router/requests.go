@@ -46,6 +46,8 @@ type call struct {
 	sent bool // guarded by requestStream.mu
 	done chan answer
 	wake func() // called when done has the answer; may be nil
+
+	unanswered bool // sent, and ended without a response; set by finish
 }
 
 func (c *call) answer(a answer) {
@@ -89,7 +91,13 @@ func patience(kind rangepb.RequestKind) time.Duration {
 
 // call sends a request, waits for the response and decodes it into out. If the request certainly had no effect, or may be repeated, and the node does not
 // answer, it fails with a *base.NotLeader, so that it can be tried elsewhere.
-func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) (err error) {
+func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) error {
+	_, err := s.exchange(ctx, id, kind, body, out)
+	return err
+}
+
+// exchange is like call, and also reports whether the request was sent but not answered. The node may still serve it then.
+func (s *requestStream) exchange(ctx context.Context, id base.RangeID, kind rangepb.RequestKind, body []byte, out proto.Message) (unanswered bool, err error) {
 	_, span := tracing.Start(ctx, "router.forward")
 	span.SetPeer(s.to)
 	defer func() { span.End(err) }()
@@ -99,9 +107,10 @@ func (s *requestStream) call(ctx context.Context, id base.RangeID, kind rangepb.
 	}
 	c, err := s.start(&rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body, Traceparent: span.Parent()}, timeout, nil)
 	if err != nil {
-		return err
+		return false, err
 	}
-	return s.finish(ctx, c, out)
+	err = s.finish(ctx, c, out)
+	return c.unanswered, err
 }
 
 // start is the first half of call. After an error, nothing was sent.
@@ -125,6 +134,11 @@ func (s *requestStream) start(req *rangepb.Request, timeout time.Duration, wake 
 // finish is the second half of call. It does not block if c has its answer.
 func (s *requestStream) finish(ctx context.Context, c *call, out proto.Message) error {
 	a, id := s.await(ctx, c), c.rng
+	if a.resp == nil {
+		s.mu.Lock()
+		c.unanswered = c.sent
+		s.mu.Unlock()
+	}
 	if a.resp.GetTerm() > 0 && !s.r.store.Has(id) {
 		s.r.routes.term(id, a.resp.Term)
 	}

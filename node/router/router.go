@@ -21,6 +21,7 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/multirange"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/tracing"
@@ -218,7 +219,10 @@ func (r *Router) Range(ctx context.Context, ks base.KeyspaceID, req *pb.RangeReq
 	if req.Serializable {
 		if id, ok := r.localRange(ks, req.Key); ok {
 			var moved *base.RangeMoved
-			if err := r.store.Read(id, req, out); !errors.As(err, &moved) {
+			err := r.store.Read(id, req, out)
+			// Unlike mayBeBehind, this asks no leader: a serializable read of a single keyspace must work without one.
+			behind := multirange.IsFutureRevision(err) && desc.Splits(r.routes.find(ks, req.Key))
+			if !behind && !errors.As(err, &moved) {
 				return out, err
 			}
 		}
