@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
+	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/api/archivepb"
@@ -64,8 +66,8 @@ func SaveStopped(ctx context.Context, dir, writer string, w io.Writer) error {
 	}, w)
 }
 
-// heldKeyspaces returns `default`, and the clients' keyspaces of which the store has a replica. Names are stored in `sys`. If the store has no replica of
-// that, a keyspace gets a name derived from its id.
+// heldKeyspaces returns `default`, and the clients' keyspaces. Those without a replica in the store are included, so that the file shows them as missing.
+// Names are stored in `sys`. If the store has no replica of that, only keyspaces with a replica are known, and get a name derived from their id.
 func heldKeyspaces(ctx context.Context, held *Held) ([]*archivepb.Keyspace, error) {
 	spaces := []*archivepb.Keyspace{{Name: base.KeyspaceDefault.String(), Single: true, KeyspaceId: uint64(base.KeyspaceDefault)}}
 	records, err := systable.Keyspaces(ctx, held)
@@ -78,7 +80,9 @@ func heldKeyspaces(ctx context.Context, held *Held) ([]*archivepb.Keyspace, erro
 			names[id] = rec.Name
 		}
 	}
-	for _, ks := range held.Keyspaces() {
+	ids := slices.AppendSeq(held.Keyspaces(), maps.Keys(names))
+	slices.Sort(ids)
+	for _, ks := range slices.Compact(ids) {
 		if ks.Number() < base.FirstFreeID || ks.Managed() { // the data of shards is in the database
 			continue
 		}
@@ -137,7 +141,7 @@ func saveHeld(ctx context.Context, r engine.Reader, k *archivepb.Keyspace, repli
 
 func heldLeases(r engine.Reader, id base.RangeID, out *archive.Writer) error {
 	for from := int64(0); ; {
-		leases, next, err := eval.ReadLeases(r, id, from, store.ArchiveLeases)
+		leases, next, err := store.ExportLeases(r, id, from)
 		if err != nil {
 			return err
 		}

@@ -5,6 +5,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/archivepb"
+	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/archive"
@@ -37,6 +38,16 @@ func (s *Store) Export(id base.RangeID, req *archivepb.ExportRequest, pace func(
 	return export(snap, id, req, pace)
 }
 
+// ExportLeases reads a page of a range's leases for a backup, as eval.ReadLeases does. It omits their spans, which would make the page too large. A restored
+// keyspace has one range, and does not need them.
+func ExportLeases(r engine.Reader, id base.RangeID, from int64) (leases []*kvpb.LeaseRecord, next int64, err error) {
+	leases, next, err = eval.ReadLeases(r, id, from, ArchiveLeases)
+	for _, l := range leases {
+		l.Spans = nil
+	}
+	return leases, next, err
+}
+
 // export reads the state of a range at the requested revision. If that is not possible, it returns only the range's current position.
 func export(snap engine.Snapshot, id base.RangeID, req *archivepb.ExportRequest, pace func(bytes int) error) (*archivepb.ExportResponse, error) {
 	v, err := apply.ReadView(snap, id)
@@ -54,7 +65,7 @@ func export(snap engine.Snapshot, id base.RangeID, req *archivepb.ExportRequest,
 	}
 	if req.Leases {
 		var next int64
-		resp.Leases, next, err = eval.ReadLeases(snap, id, int64(req.FromLease), ArchiveLeases)
+		resp.Leases, next, err = ExportLeases(snap, id, int64(req.FromLease))
 		resp.Exported, resp.End = true, next == 0
 		if !resp.End {
 			resp.Reached = req.After // unchanged
