@@ -8,6 +8,7 @@ import (
 	"io"
 	"os"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -108,6 +109,11 @@ func saveSnapshot(ctx context.Context, path string, write func(context.Context, 
 // writeSnapshot writes a temporary file, syncs it, and then renames it to path.
 func writeSnapshot(path string, write func(*os.File) error) error {
 	part := path + ".part"
+	unlock, err := lockPart(part)
+	if err != nil {
+		return err
+	}
+	defer unlock()
 	f, err := os.OpenFile(part, os.O_CREATE|os.O_TRUNC|os.O_RDWR, 0o600)
 	if err != nil {
 		return err
@@ -121,6 +127,27 @@ func writeSnapshot(path string, write func(*os.File) error) error {
 		return err
 	}
 	return maintenance.PlaceSnapshot(part, path)
+}
+
+// lockPart keeps other commands from writing the temporary file part. It locks a separate file, because bbolt locks the file that it writes, and SMB
+// refuses to read a locked one. A file system without locks gives no protection.
+func lockPart(part string) (unlock func(), err error) {
+	name := part + ".lock"
+	f, err := os.OpenFile(name, os.O_CREATE|os.O_RDWR, 0o600)
+	if err != nil {
+		return nil, err
+	}
+	busy := errors.Is(syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB), syscall.EWOULDBLOCK)
+	opened, _ := f.Stat() // after an error, SameFile is false
+	named, _ := os.Stat(name)
+	if busy || !os.SameFile(opened, named) { // the previous holder may have removed the file since it was opened
+		_ = f.Close()
+		return nil, fmt.Errorf("another command is writing %s: wait for it, or give another name", part)
+	}
+	return func() {
+		_ = os.Remove(name) // a leftover is harmless
+		_ = f.Close()
+	}, nil
 }
 
 // snapshot reads a snapshot of the whole cluster from the node.
@@ -211,7 +238,7 @@ configuration documents: create them again.`,
 	}
 	cfg := maintenance.RestoreConfig{}
 	c.Flags().StringVar(&cfg.Dir, "store", "", "`DIR` of the new store, which must be empty or not exist (required)")
-	c.Flags().Int64Var(&cfg.BumpRevision, "bump-revision", 0, "increase the revisions by `N`, to exceed all that clients of the old cluster have seen; requires --mark-compacted")
+	c.Flags().Int64Var(&cfg.BumpRevision, "bump-revision", 0, "increase the revisions by `N` (in sharded and converted keyspaces: to the current time), to exceed all that clients of the old cluster have seen; requires --mark-compacted")
 	c.Flags().BoolVar(&cfg.MarkCompacted, "mark-compacted", false, "mark all history as compacted, so that watches from older revisions fail instead of missing changes")
 	_ = c.MarkFlagRequired("store") // the flag was defined above
 	output := addOutput(c)
@@ -228,15 +255,27 @@ configuration documents: create them again.`,
 		if err != nil {
 			return fmt.Errorf("restore %s: %w", args[0], err)
 		}
-		if n := restored.File.Beginning.OnlyNode; n != 0 {
-			fmt.Fprintf(e.err, "warning: %s was read only from n%d, without a quorum: the newest writes may be missing (see cairn snapshot status %[1]s)\n", args[0], n)
-		}
+		warnOfRestore(e.err, args[0], restored)
 		keyspaces := len(restored.File.Keyspaces)
 		return out.value(map[string]any{"store": cfg.Dir, "cluster_id": fmt.Sprintf("%x", restored.ClusterID), "keyspaces": keyspaces},
 			"restored %s into new cluster %x: start its first node with cairn start --store %s --advertise HOST:PORT\n",
 			plural(keyspaces, "keyspace", "keyspaces"), restored.ClusterID, cfg.Dir)
 	}
 	return c
+}
+
+// warnOfRestore prints what the new cluster lacks.
+func warnOfRestore(w io.Writer, file string, r *maintenance.Restored) {
+	if n := r.File.Beginning.OnlyNode; n != 0 {
+		fmt.Fprintf(w, "warning: %s was read only from n%d, without a quorum: the newest writes may be missing (see cairn snapshot status %[1]s)\n", file, n)
+	}
+	if names := r.File.Incomplete(); len(names) > 0 {
+		fmt.Fprintf(w, "warning: spans of keys are missing in %s: the node had no replica of them, so they are restored empty\n", strings.Join(names, ", "))
+	}
+	if len(r.NotBumped) > 0 {
+		fmt.Fprintf(w, "warning: --bump-revision did not raise the revision of %s: this machine's clock is behind the snapshot. "+
+			"Correct the clock, delete the new store, and restore again\n", strings.Join(r.NotBumped, ", "))
+	}
 }
 
 // snapshotView is the output for a snapshot file. Scripts rely on its JSON: fields may only be added.

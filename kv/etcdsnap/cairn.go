@@ -22,11 +22,16 @@ func ReadCairn(r io.Reader, keyspace string) (*Data, error) {
 		d      Data
 		names  []string
 		wanted bool
+		node   uint64 // set if the snapshot was read from this node only
 		leases = make(map[int64]bool)
 	)
 	_, err := archive.Read(r, &archive.Visitor{
+		Beginning: func(b *archivepb.Beginning) error { node = b.OnlyNode; return nil },
 		Keyspace: func(k *archivepb.Keyspace) error {
 			if names, wanted = append(names, k.Name), k.Name == keyspace; wanted {
+				if node != 0 && len(k.Replicas) == 0 {
+					return fmt.Errorf("the snapshot was read only from n%d, which had no replica of the keyspace %s", node, keyspace)
+				}
 				d.Revision = base.Revision(k.Revision)
 			}
 			return nil

@@ -1,6 +1,7 @@
 package maintenance
 
 import (
+	"bytes"
 	"io"
 	"os"
 
@@ -23,6 +24,30 @@ type Space struct {
 	*archivepb.Keyspace
 	*archivepb.KeyspaceEnd
 	Keys uint64 // live keys at the file's revision
+}
+
+// Incomplete returns the names of the keyspaces with missing spans of keys. Only a snapshot of one node has any.
+func (c *Contents) Incomplete() (names []string) {
+	for _, k := range c.Keyspaces {
+		if c.Beginning.OnlyNode != 0 && lacksSpan(k.Keyspace) {
+			names = append(names, k.Name)
+		}
+	}
+	return names
+}
+
+// lacksSpan reports whether the listed replicas of a keyspace leave a gap.
+func lacksSpan(k *archivepb.Keyspace) bool {
+	var next []byte // first key that is not covered yet
+	for _, r := range k.Replicas {
+		if bytes.Compare(r.Start, next) > 0 {
+			return true
+		}
+		if next = r.End; len(next) == 0 {
+			return false
+		}
+	}
+	return k.MoreReplicas == 0
 }
 
 // Inspect reads a whole file and returns its contents. It returns an error of kv/archive if the file is damaged.

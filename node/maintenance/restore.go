@@ -34,7 +34,7 @@ type RestoreConfig struct {
 	Dir  string // of the store; must not exist or be empty
 	// BumpRevision is added to the revisions at the end of the file. New revisions then differ from those that clients of the first cluster saw after
 	// the snapshot. MarkCompacted marks all earlier revisions as compacted, so that a watch from one of them fails instead of missing events. Both are as
-	// in etcdutl.
+	// in etcdutl, except that a sharded or converted keyspace continues at the revision of the wall clock, whatever the positive BumpRevision is.
 	BumpRevision  int64
 	MarkCompacted bool
 	UnixMicros    func() int64 // wall clock; default: the machine's
@@ -70,6 +70,7 @@ func (c *RestoreConfig) Validate() error {
 type Restored struct {
 	ClusterID uint64
 	File      *Contents
+	NotBumped []string // keyspaces whose revision BumpRevision did not raise, because the clock is behind it
 }
 
 // Restore creates the store of a new cluster's first node. It reads the file twice, and creates nothing from a damaged one. A crash leaves no store, only a
@@ -106,11 +107,11 @@ func Restore(cfg RestoreConfig) (*Restored, error) {
 		return nil, err
 	}
 	defer os.RemoveAll(work) // already renamed on success
-	id, err := fill(&cfg, work, contents)
+	restored, err := fill(&cfg, work, contents)
 	if err != nil {
 		return nil, err
 	}
-	return &Restored{ClusterID: id, File: contents}, PlaceSnapshot(work, cfg.Dir)
+	return restored, PlaceSnapshot(work, cfg.Dir)
 }
 
 // checkAbsent returns an error if dir has any contents.
@@ -142,10 +143,10 @@ func PlaceSnapshot(work, path string) error {
 }
 
 // fill writes the store. The identity, which makes it valid, is written last.
-func fill(cfg *RestoreConfig, dir string, contents *Contents) (cluster uint64, err error) {
+func fill(cfg *RestoreConfig, dir string, contents *Contents) (_ *Restored, err error) {
 	eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: dir, CacheBytes: engine.BlockCacheBytes, Logger: cfg.Logger, OnFatal: func(error) {}})
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	defer func() {
 		if cerr := eng.Close(); err == nil {
@@ -154,19 +155,19 @@ func fill(cfg *RestoreConfig, dir string, contents *Contents) (cluster uint64, e
 	}()
 	id, _, err := store.OpenIdentity(eng)
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	id.ClusterId, id.NodeId, id.ClusterCreatedUnixMicros = store.RandomID(), systable.FounderID, contents.Beginning.ClusterCreatedUnixMicros
 	r := &restorer{cfg: cfg, eng: eng, id: id, lastID: base.FirstFreeID - 1}
 	f, err := os.Open(cfg.File)
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
 	defer f.Close()
 	if _, err := archive.Read(f, &archive.Visitor{Keyspace: r.keyspace, Leases: r.leases, Version: r.version, KeyspaceEnd: r.endKeyspace}); err != nil {
-		return 0, err
+		return nil, err
 	}
-	return id.ClusterId, r.finish()
+	return &Restored{ClusterID: id.ClusterId, File: contents, NotBumped: r.notBumped}, r.finish()
 }
 
 // restorer writes the contents of a file to a store.
@@ -187,6 +188,7 @@ type restorer struct {
 	lastLease int64 // lease checked last
 	ranges    []store.NewRange
 	keyspaces []*metapb.KeyspaceRecord
+	notBumped []string
 }
 
 func (r *restorer) keyspace(k *archivepb.Keyspace) error {
@@ -313,6 +315,9 @@ func (r *restorer) endKeyspace(e *archivepb.KeyspaceEnd) error {
 		c.Revision += base.Revision(r.cfg.BumpRevision)
 		if r.space.Splits() || desc.Converted(d) { // based on time, which bounds the revisions of the first cluster
 			c.Revision = max(base.Revision(r.current.Revision), base.Revision(r.cfg.UnixMicros()-r.id.ClusterCreatedUnixMicros))
+		}
+		if c.Revision == base.Revision(r.current.Revision) {
+			r.notBumped = append(r.notBumped, r.current.Name)
 		}
 	}
 	if r.cfg.MarkCompacted {

@@ -144,6 +144,14 @@ func TestRestoreIntoEmptyDirectory(t *testing.T) {
 
 func TestRestoreBumpsRevisions(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "store")
+	for now, want := range map[int64]string{4_000_000: "[shards]", 5_001_000: "[shards]", 5_001_001: "[]"} {
+		cfg := RestoreConfig{File: writeSnapshot(t), Dir: fmt.Sprint(dir, now), BumpRevision: 1000, MarkCompacted: true, UnixMicros: func() int64 { return now }}
+		restored, err := Restore(cfg)
+		must(t, err)
+		if got := fmt.Sprint(restored.NotBumped); got != want {
+			t.Errorf("at %d: got %s as not bumped, want %s", now, got, want)
+		}
+	}
 	_, err := Restore(RestoreConfig{File: writeSnapshot(t), Dir: dir, BumpRevision: 1000, MarkCompacted: true, UnixMicros: func() int64 { return 9_001_000 }})
 	must(t, err)
 	eng := openStore(t, dir)
