@@ -152,11 +152,16 @@ func newReplicated(t *testing.T) (*routertest.Cluster, *routertest.Node) {
 	}
 	c.AddRange(d)
 	put(t, c, c.Nodes[4], sharded, "a", "0")
-	st, ok := c.Nodes[1].Store.State(routertest.ShardedRange)
-	if !ok || st.LeaderNode == 0 {
-		t.Fatalf("the range has no leader after a write: %+v", st)
-	}
-	return c, c.Nodes[st.LeaderNode]
+	var leader *routertest.Node
+	c.Until("all replicas know the leader", func() bool {
+		leaders := map[base.NodeID]bool{}
+		for id := base.NodeID(1); id <= 3; id++ {
+			st, _ := c.Nodes[id].Store.State(routertest.ShardedRange)
+			leaders[st.LeaderNode], leader = true, c.Nodes[st.LeaderNode]
+		}
+		return len(leaders) == 1 && leader != nil
+	})
+	return c, leader
 }
 
 // No request fails when a node stops as planned, and no write becomes ambiguous: the node answers all writes that it has accepted, and the others are
@@ -188,8 +193,16 @@ func TestPlannedStopFailsNoRequest(t *testing.T) {
 		})
 	}
 	c.Until("the leader has written", func() bool { return leader.Store.Writes().Totals().Count > 100 })
+	var delivered atomic.Bool
+	c.Intercept(func(m routertest.Message) routertest.Fate {
+		if m.From == leader.ID && m.To == n.ID && m.Responses.GetClosing() {
+			delivered.Store(true)
+		}
+		return routertest.Deliver
+	})
 	leader.Store.HandOver(c.Context())
 	leader.Drain(c.Context())
+	c.Until("the last frame has arrived", delivered.Load) // a real node waits for that in GracefulStop
 	c.Stop(leader.ID)
 	close(stopped)
 	wg.Wait()

@@ -384,7 +384,8 @@ func TestResponseToUnsentRequestIsIgnored(t *testing.T) {
 		case m.Responses != nil && first != 0 && second == 0:
 			close(answering)
 			<-answered.opened
-			m.Responses.Responses = append(m.Responses.Responses, &rangepb.Response{Id: second + 1, Body: []byte{0xff}})
+			// First, so that it has been handled when the read is answered.
+			m.Responses.Responses = slices.Insert(m.Responses.Responses, 0, &rangepb.Response{Id: second + 1, Body: []byte{0xff}})
 		}
 		return routertest.Deliver
 	})

@@ -50,6 +50,7 @@ type network struct {
 
 	mu        sync.Mutex
 	intercept func(Message) Fate
+	round     int // number of calls of Intercept
 	requests  map[rangepb.RequestKind]int
 	calls     map[string]int
 	away      map[base.NodeID]bool
@@ -78,8 +79,8 @@ func (n *network) run(stop <-chan struct{}) {
 	}
 }
 
-// pass counts a message and returns its fate.
-func (n *network) pass(m Message) Fate {
+// pass counts a message and returns its fate. If that is Lose, the next call of Intercept calls end.
+func (n *network) pass(m Message, end func()) Fate {
 	n.mu.Lock()
 	for _, q := range m.Requests {
 		n.requests[q.Kind]++
@@ -87,19 +88,22 @@ func (n *network) pass(m Message) Fate {
 	if m.Call != nil {
 		n.calls[m.Method]++
 	}
-	intercept := n.intercept
+	intercept, round := n.intercept, n.round
 	n.mu.Unlock()
 	if intercept == nil {
 		return Deliver
 	}
-	return intercept(m)
-}
-
-// onIntercept registers what breaks a stream or call that has lost a message.
-func (n *network) onIntercept(end func()) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	n.silent = append(n.silent, end)
+	fate := intercept(m)
+	if fate == Lose {
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		if n.round == round {
+			n.silent = append(n.silent, end)
+		} else { // the test has already reacted to this message
+			end()
+		}
+	}
+	return fate
 }
 
 func (n *network) reachable(from, to base.NodeID) bool {
@@ -185,11 +189,11 @@ func (s *stream) Send(raw []byte) error {
 	if proto.Unmarshal(raw, f) != nil {
 		return s.Stream.Send(raw)
 	}
-	switch fate := s.n.pass(Message{From: s.from, To: s.to, Requests: f.Requests}); {
+	switch fate := s.n.pass(Message{From: s.from, To: s.to, Requests: f.Requests}, s.cancel); {
 	case s.has(&s.lostThere):
 		return nil
 	case fate == Lose:
-		s.lose(&s.lostThere)
+		s.set(&s.lostThere)
 		return nil
 	case fate == Break:
 		s.cancel()
@@ -217,9 +221,9 @@ func (s *stream) Recv() ([]byte, error) {
 		if s.has(&s.lostBack) || s.has(&s.broken) {
 			continue
 		}
-		switch s.n.pass(Message{From: s.to, To: s.from, Responses: f}) {
+		switch s.n.pass(Message{From: s.to, To: s.from, Responses: f}, s.cancel) {
 		case Lose:
-			s.lose(&s.lostBack)
+			s.set(&s.lostBack)
 		case Break:
 			s.cancel()
 			return nil, io.ErrUnexpectedEOF
@@ -244,11 +248,6 @@ func (s *stream) set(flag *bool) {
 	*flag = true
 }
 
-func (s *stream) lose(direction *bool) {
-	s.set(direction)
-	s.n.onIntercept(s.cancel)
-}
-
 // Conn returns a connection for unary calls, with the errors of transport.GRPC.
 func (l *link) Conn(to base.NodeID) grpc.ClientConnInterface {
 	if to == l.from {
@@ -270,7 +269,9 @@ func (c conn) Invoke(ctx context.Context, method string, args, reply any, opts .
 		return unreachable
 	}
 	m := Message{From: from, To: c.to, Method: path.Base(method), Call: args.(proto.Message)}
-	fate := n.pass(m)
+	broken := make(chan struct{})
+	end := func() { close(broken) }
+	fate := n.pass(m, end)
 	if fate == Deliver || fate == DeliverThenBreak {
 		err := n.nodes[c.to].Services.Invoke(ctx, method, args, reply, opts...)
 		switch {
@@ -281,12 +282,10 @@ func (c conn) Invoke(ctx context.Context, method string, args, reply any, opts .
 		case fate == DeliverThenBreak:
 			return unreachable
 		}
-		fate = n.pass(Message{From: c.to, To: from, Method: m.Method, Response: reply.(proto.Message)})
+		fate = n.pass(Message{From: c.to, To: from, Method: m.Method, Response: reply.(proto.Message)}, end)
 	}
 	switch fate {
 	case Lose:
-		broken := make(chan struct{})
-		n.onIntercept(func() { close(broken) })
 		select {
 		case <-broken:
 			return unreachable
@@ -310,6 +309,7 @@ func (c *Cluster) Intercept(f func(Message) Fate) {
 	n := c.network
 	n.mu.Lock()
 	n.intercept = f
+	n.round++
 	silent := n.silent
 	n.silent = nil
 	n.mu.Unlock()
