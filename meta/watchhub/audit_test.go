@@ -91,7 +91,10 @@ func audit(t fataler, h *Hub) {
 				waits[w] = true
 			}
 		}
-		if !st.full && len(st.parked) > 0 && !st.ready || st.ready && !slices.Contains(h.ready, st) {
+		if w := st.owner; w == nil && len(st.deferred) > 0 || w != nil && (w.cursor == nil || w.cursor.part.rest == nil) {
+			t.Fatalf("s%d: owner %+v with %d deferred responses is not within a revision", st.id, w, len(st.deferred))
+		}
+		if !st.full && st.owner == nil && len(st.parked) > 0 && !st.ready || st.ready && !slices.Contains(h.ready, st) {
 			t.Fatalf("s%d: inconsistent state: full %v, %d parked, ready %v", st.id, st.full, len(st.parked), st.ready)
 		}
 		for _, w := range st.list {

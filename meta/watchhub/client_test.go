@@ -50,6 +50,11 @@ func (c *client) take(w *world, o Out) {
 		w.log("%s", dump(w.hub))
 		w.t.Fatalf("%s: %s", show(o), fmt.Sprintf(format, args...))
 	}
+	for id, x := range c.watches { // etcd's Go client has one buffer for the fragments of a stream
+		if x.open && !x.ended && id != o.Watch {
+			fail("response between the fragments of w%d", id)
+		}
+	}
 	if o.Kind == Created || o.Kind == Canceled && o.Watch == -1 {
 		if len(c.asked) == 0 {
 			fail("no watch was requested")
@@ -148,14 +153,14 @@ func (w *world) events(x *watching, o Out, fail func(string, ...any)) {
 		fail("empty response")
 	}
 	x.say(o.Revision, fail)
-	last := o.Events[len(o.Events)-1].Revision
+	x.pending, x.open = append(x.pending, o.Events...), o.Fragment
+	last := x.pending[len(x.pending)-1].Revision // the last piece may be empty
 	if o.Revision < last {
 		fail("the header's revision is lower than that of the event at %d", last)
 	}
 	if o.Fragment && !x.spec.Fragment {
 		fail("fragment for a watch that does not accept them")
 	}
-	x.pending, x.open = append(x.pending, o.Events...), o.Fragment
 	if o.Prev != x.spec.PrevKV {
 		fail("previous version sent or omitted against the request")
 	}

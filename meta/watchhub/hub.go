@@ -130,6 +130,7 @@ func (h *Hub) Create(sid StreamID, id int64, spec Spec) {
 	if st == nil {
 		return
 	}
+	h.limitDeferred(st)
 	in, reason := spanOf(spec)
 	if id != 0 && st.watch(id) != nil && reason == "" {
 		reason = reasonDuplicate
@@ -255,6 +256,7 @@ func (h *Hub) onKeyspaceDropped(why *base.KeyspaceDropped) {
 }
 
 func (h *Hub) remove(w *watch) {
+	h.release(w)
 	w.stream.remove(w)
 	h.abandon(w)
 }

@@ -9,6 +9,10 @@ import "github.com/cairndb/cairn/internal/base"
 // and the next is pulled when its stream has room. It has its own cursor meanwhile, and is not parked. A watch without fragments needs a revision
 // in one response, and a watch over several ranges merges them by revision: these are canceled as if the revision were compacted, so that their
 // clients read the keys again.
+//
+// The fragments must be consecutive on their stream, because etcd's Go client has one buffer for them, and loses events otherwise. So the watch owns
+// the stream until its last page or its end. Meanwhile other watches are parked when they get events, or wait in stream.large with a large revision.
+// The remaining responses are deferred. These do not count as unsent: the client could not make room by reading.
 
 // Rest is the position at which a page ended within a revision, as given by the replica. The zero value is the start of a revision.
 type Rest struct {
@@ -58,6 +62,11 @@ func (h *Hub) partOfRevision(p *part, page *Page) {
 	}
 	p.next = rev
 	w := c.watches[0]
+	if !w.acquire() {
+		p.rest = &Rest{} // it pulls this page again when it owns the stream
+		h.settle(c)
+		return
+	}
 	if events := filtered(page.Events, w.flags&filters); len(events) > 0 {
 		o := Out{Kind: Events, Watch: w.id, Revision: rev, Events: events, Prev: c.prev, Fragment: true}
 		for _, e := range events {
@@ -98,9 +107,39 @@ func (h *Hub) refuseLarge(w *watch, large base.Revision) {
 	h.endWatch(w, Out{Kind: Canceled, Watch: w.id, Revision: large, Compacted: large + 1, Reason: reasonLarge})
 }
 
-// blockedByReader reports whether the rest of a large revision has to wait for the reader of its watch.
+// acquire makes a watch the owner of its stream. It returns false if another watch owns it.
+func (w *watch) acquire() bool {
+	if w.stream.owner == nil {
+		w.stream.owner = w
+	}
+	return w.stream.owner == w
+}
+
+// release ends a watch's ownership of its stream, if it has it, and sends the deferred responses. The other watches continue in the next step.
+func (h *Hub) release(w *watch) {
+	st := w.stream
+	if st.owner != w {
+		return
+	}
+	st.owner = nil
+	for _, o := range st.deferred {
+		h.emit(st, o)
+	}
+	st.deferred = nil
+	h.resume(st)
+}
+
+// limitDeferred ends the owner of a stream if the deferred responses would fill the stream's queue. Only creates can add to them without limit.
+func (h *Hub) limitDeferred(st *stream) {
+	if w := st.owner; w != nil && len(st.deferred)*outBytes >= h.cfg.StreamBytes {
+		h.refuseLarge(w, w.cursor.pos())
+	}
+}
+
+// blockedByReader reports whether the rest of a large revision has to wait for the reader of its watch, or for the owner of the stream. If not, the
+// watch is the owner.
 func (h *Hub) blockedByReader(c *cursor) bool {
-	if c.part.rest == nil || !c.watches[0].stream.full {
+	if c.part.rest == nil || !c.watches[0].stream.full && c.watches[0].acquire() {
 		return false
 	}
 	if st := c.watches[0].stream; !c.reader {
@@ -110,7 +149,7 @@ func (h *Hub) blockedByReader(c *cursor) bool {
 	return true
 }
 
-// continueLarge continues the cursors that waited for the reader of a stream.
+// continueLarge continues the cursors that waited for the reader or the owner of a stream.
 func (h *Hub) continueLarge(st *stream) {
 	waited := st.large
 	st.large = nil

@@ -225,7 +225,11 @@ func (l *law) create() {
 		spec.From = l.w.holder(string(spec.Start)).last().compacted
 	}
 	l.w.step(0) // the hub learns which of its watches have ended
-	l.w.create(c, int64(l.n(1, 4, "watch")), spec)
+	id := int64(l.n(1, 4, "watch"))
+	if c.taken[id] && slices.ContainsFunc(l.w.hub.streams[c.id].deferred, func(o Out) bool { return o.Kind == Canceled && o.Watch == id }) {
+		return // the client does not know yet that the ID is free, and would expect a refusal
+	}
+	l.w.create(c, id, spec)
 }
 
 // answers answers a request, with a success, an error, or late.
@@ -345,7 +349,7 @@ func (w *world) future(c *client) bool {
 
 // check verifies that a client has received everything.
 func (l *law) check(c *client) {
-	if st := l.w.hub.streams[c.id]; st.full || st.asking && !l.w.future(c) || len(st.parked) > 0 || st.unsent != 0 {
+	if st := l.w.hub.streams[c.id]; st.full || st.asking && !l.w.future(c) || len(st.parked) > 0 || st.unsent != 0 || st.owner != nil {
 		l.t.Fatalf("stream %d has read everything, but is full or has unanswered requests: %+v", c.id, st)
 	}
 	if len(c.asked) > 0 {

@@ -8,7 +8,7 @@ import (
 )
 
 // Progress requests a progress notification for all watches of a stream: the revision up to which every event was sent to each of them.
-// It is sent once all watches have passed the revisions that their ranges were known to be at when it was requested. A watch whose start
+// It is sent once all watches have passed the revisions that their ranges were known to be at in the step after the request. A watch whose start
 // revision lies in the future holds it back until then, and so does one that resumed on a node that lags. A stream without watches gets
 // none, as in etcd; requests of a stream that still waits for one are answered together.
 //
@@ -18,15 +18,21 @@ func (h *Hub) Progress(id StreamID) {
 	if st == nil || len(st.list) == 0 {
 		return
 	}
+	st.askedNew = true
+	if !st.asking {
+		st.asking = true
+		h.asking = append(h.asking, st)
+	}
+}
+
+// raiseWanted determines the revision that the watches of a stream have to pass. It runs once per step, however many requests there were.
+func (h *Hub) raiseWanted(st *stream) {
+	st.askedNew = false
 	st.wanted = max(st.wanted, st.notified)
 	for _, w := range st.list {
 		st.wanted = max(st.wanted, w.known()-1)
 	}
 	st.seen = 0
-	if !st.asking {
-		st.asking = true
-		h.asking = append(h.asking, st)
-	}
 	for _, w := range st.list {
 		h.drive(w, st.wanted)
 	}
@@ -74,7 +80,10 @@ func (h *Hub) sendProgress() {
 		case len(st.list) == 0:
 			st.asking = false
 		default:
-			return !st.full && h.answerProgress(st)
+			if st.askedNew {
+				h.raiseWanted(st)
+			}
+			return !st.full && st.owner == nil && h.answerProgress(st)
 		}
 		return true
 	})
@@ -137,7 +146,7 @@ func (h *Hub) tick(st *stream) {
 			continue
 		}
 		any = true
-		if c := w.cursor; w.flags&(created|busy) == created && c != nil && c.detached == 0 && c.held == 0 && !st.full {
+		if c := w.cursor; w.flags&(created|busy) == created && c != nil && c.detached == 0 && c.held == 0 && !st.full && st.owner == nil {
 			if at, ok := w.reached(); ok {
 				h.respond(w, Out{Kind: Progress, Revision: at - 1})
 			}

@@ -19,15 +19,19 @@ type stream struct {
 	unsent int
 	full   bool
 	parked []parking // FIFO; some may have ended since
-	large  []*cursor // cursors that send a large revision and wait for room
+	large  []*cursor // cursors that send a large revision and wait for room, or for the owner
 	ready  bool      // in Hub.ready
 	gone   bool
+
+	owner    *watch // it is being sent a large revision, and no other watch is sent anything: see large.go
+	deferred []Out  // responses that wait for the owner; none has events
 
 	creating []creation // unanswered creates, in order
 	turn     uint32     // of the first of them; see watch.turn
 
 	wanted   base.Revision // progress up to here was requested
 	asking   bool          // the request is unanswered
+	askedNew bool          // there was a request since the last step, which wanted does not cover yet
 	notified base.Revision // revision of the last progress notification for all watches
 	seen     int           // the first watches of list that have passed wanted
 	ticking  bool
@@ -83,6 +87,10 @@ func (h *Hub) respond(w *watch, o Out) {
 
 // emit queues a response for a stream.
 func (h *Hub) emit(st *stream, o Out) {
+	if st.owner != nil && o.Watch != st.owner.id {
+		st.deferred = append(st.deferred, o)
+		return
+	}
 	o.Stream = st.id
 	o.Bytes += outBytes + len(o.Reason)
 	st.unsent += o.Bytes
@@ -104,7 +112,7 @@ func (h *Hub) Sent(id StreamID, bytes int) {
 }
 
 func (h *Hub) resume(st *stream) {
-	if !st.ready && len(st.parked) > 0 {
+	if !st.ready && len(st.parked)+len(st.large) > 0 {
 		st.ready = true
 		h.ready = append(h.ready, st)
 	}
@@ -118,6 +126,9 @@ func (h *Hub) unpark() {
 		h.ready = base.Without(h.ready, 1)
 		st.ready = false
 		if st.gone || st.full {
+			continue
+		}
+		if h.continueLarge(st); st.owner != nil {
 			continue
 		}
 		n += h.resumeParked(st)
@@ -208,7 +219,7 @@ func (h *Hub) deliver(c *cursor, events []*Event) {
 // watches of the stream are parked: these come first, and sending more events at once costs less.
 func (h *Hub) sendBatches(w *watch, batches []batch, prev bool, next base.Revision) bool {
 	for i, b := range batches {
-		if w.flags&open == 0 && (w.stream.full || len(w.stream.parked) > 0) {
+		if st := w.stream; st.owner != w && (st.full || len(st.parked) > 0 || st.owner != nil) {
 			h.park(w, b.first)
 			return false
 		}
@@ -219,11 +230,13 @@ func (h *Hub) sendBatches(w *watch, batches []batch, prev bool, next base.Revisi
 		}
 		w.flags = w.flags&^open | busy
 		h.fragments(w, o)
+		h.release(w)
 	}
 	if w.flags&open != 0 && next > w.next { // nothing follows the last part of a revision
 		w.flags &^= open
 		h.fragments(w, Out{Kind: Events, Watch: w.id, Revision: next - 1, Prev: prev})
 	}
+	h.release(w)
 	w.next = max(w.next, next)
 	return true
 }

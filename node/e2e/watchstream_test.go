@@ -116,7 +116,7 @@ func TestWatchStreams(t *testing.T) {
 		name string
 		run  func(*streams)
 	}{{"nonsense", (*streams).nonsense}, {"past and future", (*streams).pastAndFuture}, {"pieces", (*streams).pieces}, {"slow reader", (*streams).slowReader},
-		{"gateway", (*streams).gateway}} {
+		{"pages", (*streams).pages}, {"gateway", (*streams).gateway}} {
 		t.Run(part.name, func(t *testing.T) {
 			of := *x
 			of.session.T = t
@@ -260,6 +260,28 @@ func (s *streams) pieces() {
 		r := joined.next()
 		if check("etcd's client", r.Events); n != keys {
 			s.Errorf("etcd's client shows %d events at once", n)
+		}
+	}
+}
+
+// pages: etcd's client has one buffer for the fragments of a stream. Two of its watches both get a revision that the node reads in several pages.
+func (s *streams) pages() {
+	const keys, size = 10, 1 << 20
+	for i := range keys {
+		s.put(fmt.Sprintf("pages/%d", i), strings.Repeat("x", size))
+	}
+	deleted, err := s.cl.Delete(s.ctx, "pages/", clientv3.WithPrefix())
+	if err != nil {
+		s.Fatal(err)
+	}
+	var watches []*watched
+	for range 2 {
+		ch := s.cl.Watch(s.ctx, "pages/", clientv3.WithPrefix(), clientv3.WithFragment(), clientv3.WithPrevKV(), clientv3.WithRev(deleted.Header.Revision))
+		watches = append(watches, &watched{s.T, ch})
+	}
+	for i, w := range watches {
+		if r := w.next(); len(r.Events) != keys {
+			s.Errorf("watch %d: got %d events and error %v, want %d events", i, len(r.Events), r.Err(), keys)
 		}
 	}
 }

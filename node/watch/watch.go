@@ -106,7 +106,8 @@ func (w *Watches) OnEvents(a watchhub.Applied) { w.in.applied(&a) }
 // OnReplicaRemoved reports that this node's replica of a range was removed.
 func (w *Watches) OnReplicaRemoved(id base.RangeID) { w.in.gone(id) }
 
-// Stream is a stream of watches. Its methods may be called from any goroutine.
+// Stream is a stream of watches. Its methods may be called from any goroutine. Create, Cancel and Progress block while too many requests are pending
+// on the node, so a Sink must not call them.
 type Stream interface {
 	Create(id int64, spec watchhub.Spec)
 	Cancel(id int64)
@@ -143,31 +144,34 @@ func (w *Watches) Open(sink Sink) (Stream, error) {
 	return s, nil
 }
 
-// Create starts a watch with the given ID; if it is 0, one is chosen. It blocks while too many requests are pending on the node.
+// Create starts a watch with the given ID; if it is 0, one is chosen.
 func (s *stream) Create(id int64, spec watchhub.Spec) {
-	if s.w.in.waitForRoom() {
-		s.do(func(h *watchhub.Hub) { h.Create(s.id, id, spec) })
-	}
+	s.request(func(h *watchhub.Hub) { h.Create(s.id, id, spec) })
 }
 
 // Cancel ends a watch.
 func (s *stream) Cancel(id int64) {
-	s.do(func(h *watchhub.Hub) { h.Cancel(s.id, id) })
+	s.request(func(h *watchhub.Hub) { h.Cancel(s.id, id) })
 }
 
 // Progress requests a progress notification for all watches.
 func (s *stream) Progress() {
-	s.do(func(h *watchhub.Hub) { h.Progress(s.id) })
+	s.request(func(h *watchhub.Hub) { h.Progress(s.id) })
 }
 
-func (s *stream) do(f func(*watchhub.Hub)) { s.w.in.do(f) }
+// request passes a client's request to the hub, once the mailbox has room.
+func (s *stream) request(f func(*watchhub.Hub)) {
+	if s.w.in.waitForRoom() {
+		s.w.in.do(f)
+	}
+}
 
 // Sent reports that bytes of the responses that the sink got are on their way to the client.
 func (s *stream) Sent(bytes int) { s.w.in.sent(s.id, bytes) }
 
 // Close ends the stream. The sink may still get responses, which it can discard.
 func (s *stream) Close() {
-	s.do(func(h *watchhub.Hub) {
+	s.w.in.do(func(h *watchhub.Hub) {
 		if s.w.streams[s.id] == nil {
 			return
 		}

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
@@ -353,5 +354,29 @@ func TestFullMailboxDropsEvents(t *testing.T) {
 	}
 	if w.Counts().Pulls == pulls {
 		t.Error("got no pull after events were dropped, want some")
+	}
+}
+
+// Each kind of request that a client can repeat waits while the mailbox is full.
+func TestRequestsWaitForRoom(t *testing.T) {
+	for name, request := range map[string]func(Stream){
+		"create": func(s Stream) { s.Create(0, watchhub.Spec{}) }, "cancel": func(s Stream) { s.Cancel(1) }, "progress": Stream.Progress,
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				s := &stream{w: &Watches{in: newMailbox()}}
+				go func() {
+					for range watchMailboxAsks + 1 {
+						request(s)
+					}
+				}()
+				for _, want := range []int{watchMailboxAsks, 1} {
+					synctest.Wait()
+					if got := len(s.w.in.take().items); got != want {
+						t.Errorf("got %d requests in the mailbox, want %d", got, want)
+					}
+				}
+			})
+		})
 	}
 }
