@@ -236,12 +236,18 @@ func (w *world) apply(id base.RangeID, to int) {
 
 func (w *world) mark(id base.RangeID, at base.Revision) { w.marks[id] = max(w.marks[id], at) }
 
-// compactedAt returns the compaction revision of a key's range, as known to the hubs.
-func (w *world) compactedAt(key []byte) base.Revision {
+// compactedAt returns the compaction revision of a key's range, as known to the hubs. A local replica that has not applied a split yet holds the key in
+// another range, and still has the versions that it has not compacted itself.
+func (w *world) compactedAt(key []byte) (mark base.Revision) {
 	if r := w.holder(string(key)); r != nil {
-		return w.marks[r.id]
+		mark = w.marks[r.id]
 	}
-	return 0
+	for id, rep := range w.local {
+		if within(w.byID(id).states[rep.at].d, key) {
+			mark = min(mark, w.marks[id])
+		}
+	}
+	return mark
 }
 
 // snapshot moves the replica to a state without the events in between.

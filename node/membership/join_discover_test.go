@@ -277,7 +277,9 @@ func TestReasonToWaitIsStable(t *testing.T) {
 			m := newWorld(t).machines(1)[0]
 			d := newDNS(t)
 			m.named(d, 0, "dns:db.cairn.test:1", "srv:"+serviceName)
-			change(d)
+			if change(d); name != "no answer" && name != "malformed" {
+				m.cfg.LookupTimeout = time.Minute // a slow machine must not change the reason
+			}
 			e, err := NewJoiner(m.config(t))
 			if err != nil {
 				t.Fatal(err)
