@@ -12,6 +12,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -105,13 +108,15 @@ func (c *cluster) led(p *proc) (led, held map[uint64]int) {
 	return led, held
 }
 
-// load writes and reads one key after the other, each with a second to be answered, until it is stopped; what failed is an error.
-func (c *cluster) load() (stop func() error) {
+// load writes and reads one key after the other, each with a second to be answered, until it is stopped. stop returns an error if a request failed
+// before the given time.
+func (c *cluster) load() (stop func(before time.Time) error) {
 	cl := c.client()
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	var mu sync.Mutex
 	var failed []error
+	var first time.Time
 	count := 0
 	for w := range 2 {
 		wg.Go(func() {
@@ -125,17 +130,20 @@ func (c *cluster) load() (stop func() error) {
 				end()
 				mu.Lock()
 				if count++; err != nil {
+					if len(failed) == 0 {
+						first = time.Now()
+					}
 					failed = append(failed, fmt.Errorf("%s, at %s: %w", key, time.Now().Format("15:04:05.000"), err))
 				}
 				mu.Unlock()
 			}
 		})
 	}
-	return func() error {
+	return func(before time.Time) error {
 		cancel()
 		wg.Wait()
 		c.t.Logf("%d requests", count)
-		if len(failed) > 0 {
+		if len(failed) > 0 && first.Before(before) {
 			return fmt.Errorf("%d of %d requests failed; the first: %w", len(failed), count, failed[0])
 		}
 		if count < 10 {
@@ -143,6 +151,23 @@ func (c *cluster) load() (stop func() error) {
 		}
 		return nil
 	}
+}
+
+// leftAt returns the time at which a node has left the cluster.
+func (c *cluster) leftAt(p *proc, id uint64) time.Time {
+	c.t.Helper()
+	var records []struct{ Value json.RawMessage }
+	if err := json.Unmarshal([]byte(c.want(p, "debug", "records", "node", "-o", "json")), &records); err != nil {
+		c.t.Fatal(err)
+	}
+	for _, raw := range records {
+		r := &metapb.NodeRecord{}
+		if protojson.Unmarshal(raw.Value, r) == nil && r.NodeId == id && r.State == metapb.NodeState_NODE_STATE_LEFT {
+			return time.UnixMicro(r.SinceUnixMicros)
+		}
+	}
+	c.t.Fatalf("no record says that n%d has left", id)
+	return time.Time{}
 }
 
 // A node is drained, and then another is emptied and leaves, while a client that waits a second at most notices nothing.
@@ -181,7 +206,7 @@ func TestDrainAndDecommissionUnderLoad(t *testing.T) {
 	if _, held := c.led(at); held[gone] != 0 {
 		t.Errorf("%s has left, and holds %d replicas", name, held[gone])
 	}
-	if err := stop(); err != nil {
+	if err := stop(c.leftAt(at, gone)); err != nil { // then the node exits, and requests that it is serving fail
 		t.Error(err)
 	}
 	c.declined(at, "left, which is final", "node", "drain", name)
