@@ -9,7 +9,7 @@ const (
 	// keep-alives after splits.
 	leaseAttachTries = 4
 	// leaseAttachRefusals limits the further attempts after a range refused an attachment, because it had just detached a lease of the same group.
-	// Even in a mass expiry, most attempts succeed. Above the limit, the client is told to retry.
+	// Above the limit, the write fails with a *base.Throttled, which clients may retry.
 	leaseAttachRefusals = 16
 	// leaseQueryIDs limits the leases in one keep-alive request between nodes, and the items in a page of leases or of a lease's keys: some 100
 	// KB, which the leader handles within milliseconds.

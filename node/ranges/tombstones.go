@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// watchTombstones deletes the ranges that have survived the drop of their keyspace, because a majority of them was down or cut off.
+// watchTombstones deletes the ranges that have survived the drop of their keyspace, because a majority of their replicas was down or cut off.
 func (c *Controller) watchTombstones() {
 	tick := time.NewTicker(OrphanAfter)
 	defer tick.Stop()

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
@@ -32,8 +33,8 @@ type agent struct {
 	session atomic.Pointer[session] // nil while detached
 	flush   chan chan struct{}      // requests a Lend; the channel is closed after the answer
 
-	configuring chanMutex
-	config      *agentpb.Config // of the last call of Configure
+	configuring *semaphore.Weighted // a mutex; unlike a wait for a sync.Mutex, a wait for it lets the clock of testing/synctest advance
+	config      *agentpb.Config     // of the last call of Configure
 }
 
 // session lasts from an Attach until a Lend or the Watch fails.
@@ -47,7 +48,7 @@ var errNoAnswer = fmt.Errorf("no answer within %s", lending.Timeout)
 
 // newAgent returns the agent of a group. The store must not have started.
 func newAgent(g *Group, s *store.Store) (a *agent, err error) {
-	a = &agent{group: g, lender: s.NewLender(g.Name), flush: make(chan chan struct{}), configuring: newChanMutex()}
+	a = &agent{group: g, lender: s.NewLender(g.Name), flush: make(chan chan struct{}), configuring: semaphore.NewWeighted(1)}
 	retry := backoff.Config{BaseDelay: base.RetryMin, Multiplier: 2, Jitter: 0.2, MaxDelay: base.RetryMax}
 	a.conn, err = grpc.NewClient("unix:"+g.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithUnaryInterceptor(a.inSession),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(agentMessageBytes)), grpc.WithConnectParams(grpc.ConnectParams{Backoff: retry, MinConnectTimeout: lending.Timeout}))

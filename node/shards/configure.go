@@ -84,11 +84,11 @@ func restartSuccessors(able []*metapb.Replica, others int, preferred func(node u
 
 // Configure implements shard.Configurable. An agent that is not attached gets the settings when it attaches.
 func (a *agent) Configure(ctx context.Context, c shard.Config) error {
-	waited := !a.configuring.TryLock() // for reconfigure, which may use up the time of this call
+	waited := !a.configuring.TryAcquire(1) // for reconfigure, which may use up the time of this call
 	if waited {
-		a.configuring.Lock()
+		_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
 	}
-	defer a.configuring.Unlock()
+	defer a.configuring.Release(1)
 	if a.config = agentwire.EncodeConfig(c); a.lacks(agentwire.FeatureConfigure) {
 		return errors.ErrUnsupported
 	}
@@ -108,10 +108,10 @@ func (a *agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 	if a.lacks(agentwire.FeatureConfigure) {
 		return shard.Verification{}, errors.ErrUnsupported
 	}
-	if !a.configuring.TryLock() { // the agent gets one call at a time
+	if !a.configuring.TryAcquire(1) { // the agent gets one call at a time
 		return shard.Verification{}, errors.New("the storage agent is being configured")
 	}
-	defer a.configuring.Unlock()
+	defer a.configuring.Release(1)
 	resp, err := a.client.Verify(ctx, &agentpb.VerifyRequest{Config: agentwire.EncodeConfig(c)})
 	if err != nil {
 		return shard.Verification{}, errors.New(reasonOf(err))
@@ -121,8 +121,8 @@ func (a *agent) Verify(ctx context.Context, c shard.Config) (shard.Verification,
 
 // publish makes a new session the current one, and gives the agent its settings again, because it may have restarted. Copies do not lead meanwhile.
 func (a *agent) publish(s *Shards, current *session) {
-	a.configuring.Lock()
-	defer a.configuring.Unlock()
+	_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
+	defer a.configuring.Release(1)
 	if config := a.config; config != nil && slices.Contains(current.features, agentwire.FeatureConfigure) {
 		retry, err := a.reconfigure(current)
 		if err != nil { // its text may contain secrets
@@ -152,11 +152,11 @@ func (a *agent) retryConfigure(s *Shards, current *session, config *agentpb.Conf
 		case <-current.ctx.Done():
 			return
 		}
-		a.configuring.Lock()
+		_ = a.configuring.Acquire(context.Background(), 1) // cannot fail
 		if retry, err = false, nil; a.config == config {
 			retry, err = a.reconfigure(current)
 		}
-		a.configuring.Unlock()
+		a.configuring.Release(1)
 	}
 	if err != nil && current.ctx.Err() == nil {
 		s.cfg.Logger.Warn("cannot configure the storage agent again", "group", a.group.Name, "version", config.Version, "retry", false)
@@ -165,20 +165,3 @@ func (a *agent) retryConfigure(s *Shards, current *session, config *agentpb.Conf
 
 // beforeSession marks a call that names its session itself.
 type beforeSession struct{ grpc.EmptyCallOption }
-
-// chanMutex is a mutex that may be held during a call. Unlike with sync.Mutex, the clock of testing/synctest advances while a goroutine waits for it.
-type chanMutex chan struct{}
-
-func newChanMutex() chanMutex { return make(chanMutex, 1) }
-
-func (m chanMutex) Lock()   { m <- struct{}{} }
-func (m chanMutex) Unlock() { <-m }
-
-func (m chanMutex) TryLock() bool {
-	select {
-	case m <- struct{}{}:
-		return true
-	default:
-		return false
-	}
-}

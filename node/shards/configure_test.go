@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -65,7 +66,7 @@ func attachAgain(t *testing.T, client *scriptedAgent, published func(*agent)) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Hour)
 	defer cancel()
 	s := &Shards{cfg: Config{Logger: slog.New(slog.DiscardHandler)}}
-	a := &agent{group: &Group{}, client: client, config: &agentpb.Config{Version: 1}, configuring: newChanMutex()}
+	a := &agent{group: &Group{}, client: client, config: &agentpb.Config{Version: 1}, configuring: semaphore.NewWeighted(1)}
 	a.publish(s, &session{ctx: ctx, features: []string{agentwire.FeatureConfigure}})
 	published(a)
 	s.wg.Wait()
