@@ -102,13 +102,14 @@ func (c Coordinator) End(ending *kvpb.LeaseRevokeResponse) (revision int64, err 
 // detachAll deletes the keys of a lease at one revision: by one command if they lie in one range, as they usually do, and otherwise by a transaction.
 // If that is not possible, it deletes them range by range.
 func (c Coordinator) detachAll(l *kvpb.LeaseRecord, anchorEmpty bool) (revision int64, err error) {
-	if c.AllowsTxns() && len(l.Spans) == 1 && anchorEmpty {
+	atomic := c.AllowsTxns()
+	if atomic && len(l.Spans) == 1 && anchorEmpty {
 		resp, err := c.detachRange(l, l.Spans[0].Start, l.Spans[0])
 		if _, several := errors.AsType[*base.SeveralRanges](err); !several {
 			return resp.GetRevision(), err
 		}
 	}
-	if c.AllowsTxns() {
+	if atomic {
 		if revision, err = c.DetachAll(l); !errors.Is(err, txn.ErrTooManyRanges) {
 			return revision, err
 		}

@@ -1,6 +1,7 @@
 package lease_test
 
 import (
+	"slices"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -9,7 +10,10 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/lease"
+	"github.com/cairndb/cairn/node/router/routertest"
+	"github.com/cairndb/cairn/node/systable"
 )
 
 // With transactions, the keys of a lease are deleted at one revision, wherever they lie.
@@ -28,22 +32,50 @@ func TestLeaseEndsAtOneRevision(t *testing.T) {
 			must(t, c.txn(3, keys[0], puts))
 			_, err := c.leases[2].Revoke(c.Context(), sharded, id)
 			must(t, err)
-			revisions := map[int64]bool{}
+			c.requireDeletedTogether(keys)
 			for _, key := range keys {
-				page, err := c.Nodes[1].Changes(c.Context(), &rangepb.ChangesRequest{KeyspaceId: uint64(sharded), Start: []byte(key), End: []byte(key + "\x00"), From: 1})
-				must(t, err)
-				if len(page.Events) != 2 {
-					t.Fatalf("%s has %d events, want a put and a deletion", key, len(page.Events))
-				}
-				revisions[revisionOf(t, page.Events[1])] = true
 				if err := c.put(3, key, id); !lease.NotFound(err) {
 					t.Errorf("put of %s with the revoked lease = %v, want lease not found", key, err)
 				}
 			}
-			if len(revisions) != 1 {
-				t.Errorf("revisions of the deletions = %v, want one", revisions)
-			}
 		})
+	}
+}
+
+// A node that has just joined learns the cluster version from its next heartbeat. Until then, it must not delete the keys range by range.
+func TestLeaseEndWaitsForClusterVersion(t *testing.T) {
+	c := newCluster(t, 2, 4)
+	_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, string(systable.ClusterVersionKey()), base.VersionTransactions.String())
+	must(t, err)
+	id, keys := anchoredIn(1, 7), []string{"0a", "1a", "2a"}
+	c.grant(id, 60)
+	for _, key := range keys {
+		must(t, c.put(2, key, id))
+	}
+	c.Intercept(func(m routertest.Message) routertest.Fate {
+		if slices.ContainsFunc(m.Requests, func(q *rangepb.Request) bool { return base.RangeID(q.RangeId) == base.RangeSys }) {
+			c.AllowTxns() // only once the node has asked
+		}
+		return routertest.Deliver
+	})
+	_, err = c.leases[2].Revoke(c.Context(), sharded, id)
+	must(t, err)
+	c.requireDeletedTogether(keys)
+}
+
+func (c *cluster) requireDeletedTogether(keys []string) {
+	c.t.Helper()
+	revisions := map[int64]bool{}
+	for _, key := range keys {
+		page, err := c.Nodes[1].Changes(c.Context(), &rangepb.ChangesRequest{KeyspaceId: uint64(sharded), Start: []byte(key), End: []byte(key + "\x00"), From: 1})
+		must(c.t, err)
+		if len(page.Events) != 2 {
+			c.t.Fatalf("%s has %d events, want a put and a deletion", key, len(page.Events))
+		}
+		revisions[revisionOf(c.t, page.Events[1])] = true
+	}
+	if len(revisions) != 1 {
+		c.t.Errorf("revisions of the deletions = %v, want one", revisions)
 	}
 }
 

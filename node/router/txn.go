@@ -21,9 +21,6 @@ import (
 // Transactions over several ranges. meta/txn contains the protocol. This file sends its commands, and recovers transactions whose coordinator has failed.
 // A client's request gets here from Router.write or Router.ReadTxn, which call coordinate if its keys lie in several ranges.
 
-// AllowsTxns reports whether the cluster version allows transactions over several ranges.
-func (r *Router) AllowsTxns() bool { return r.store.AllowsTxns() }
-
 // Detach deletes all keys of an ending lease at one revision, which it returns. It requires AllowsTxns.
 func (r *Router) Detach(ctx context.Context, ks base.KeyspaceID, lease *kvpb.LeaseRecord) (revision int64, err error) {
 	return coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) { return txn.Detach(x, lease) })
@@ -31,7 +28,7 @@ func (r *Router) Detach(ctx context.Context, ks base.KeyspaceID, lease *kvpb.Lea
 
 // exceeds reports whether a command must run as a transaction over several ranges, judging by the range of its first key, which may be nil.
 func (r *Router) exceeds(cmd *kvpb.Command, first *metapb.RangeDescriptor) bool {
-	return txn.Supports(cmd) && base.KeyspaceID(first.GetKeyspaceId()) >= base.KeyspaceDefault && r.AllowsTxns() && txn.Exceeds(cmd, first)
+	return txn.Supports(cmd) && base.KeyspaceID(first.GetKeyspaceId()) >= base.KeyspaceDefault && r.store.AllowsTxns() && txn.Exceeds(cmd, first)
 }
 
 // needsCoordinator reports whether a transaction that one range has refused must run as a transaction over several.
@@ -40,18 +37,18 @@ func (r *Router) needsCoordinator(ctx context.Context, ks base.KeyspaceID, refus
 		return false
 	}
 	if _, several := errors.AsType[*base.SeveralRanges](refusal); several {
-		return r.awaitTxns(ctx)
+		return r.AllowsTxns(ctx)
 	}
-	return r.AllowsTxns() && r.mayBeBehind(ctx, ks, refusal)
+	return r.store.AllowsTxns() && r.mayBeBehind(ctx, ks, refusal)
 }
 
-// awaitTxns is like AllowsTxns, but waits if only this node lacks the version. It learns that from its next heartbeat, after it has joined or the upgrade
-// was finalized.
-func (r *Router) awaitTxns(ctx context.Context) bool {
-	if !r.AllowsTxns() && systable.RequireVersion(ctx, r, base.VersionTransactions) != nil {
+// AllowsTxns reports whether the cluster version allows transactions over several ranges. It waits if only this node lacks the version, which it learns from
+// its next heartbeat after it has joined or the upgrade was finalized.
+func (r *Router) AllowsTxns(ctx context.Context) bool {
+	if !r.store.AllowsTxns() && systable.RequireVersion(ctx, r, base.VersionTransactions) != nil {
 		return false
 	}
-	for !r.AllowsTxns() {
+	for !r.store.AllowsTxns() {
 		select {
 		case <-time.After(versionPoll):
 		case <-ctx.Done():
