@@ -322,3 +322,28 @@ func TestSnapshotOfOneStoreReportsOnlyWritesThatItHas(t *testing.T) {
 		t.Errorf("got %v, %v; want one replica without a last write, because that is only in the log", saved, err)
 	}
 }
+
+// The ranges that have survived a drop do not cover their keyspace. That must not prevent the recovery of other keyspaces.
+func TestPlanAcceptsRestOfDroppedKeyspace(t *testing.T) {
+	dir := stoppedStore(t)
+	plan := func() error {
+		s := surveyed(t, dir)
+		for _, r := range s.Replicas {
+			if r.Descriptor_.RangeId == 100 {
+				r.Descriptor_.End = []byte("x")
+			}
+		}
+		_, err := recovery.Plan([]*recoverypb.Survey{s}, []base.NodeID{2, 3})
+		return err
+	}
+	if plan() == nil {
+		t.Error("without a tombstone: got a plan that leaves a gap")
+	}
+	eng, _, err := OpenStopped(dir, false, slog.New(slog.DiscardHandler))
+	must(t, err)
+	b := eng.NewBatch()
+	must(t, b.Set(keys.Data(nil, base.KeyspaceSys, systable.TombstoneKey(sharded), 9), eval.AppendRecord(nil, &eval.Record{Create: 9, Mod: 9, Version: 1})))
+	must(t, b.CommitNoSync())
+	must(t, eng.Close())
+	must(t, plan())
+}

@@ -40,7 +40,13 @@ func TakeSurvey(ctx context.Context, r engine.Reader, tails *store.Tails, id *me
 			s.Indexed = append(s.Indexed, d)
 		}
 	}
-	s.Keyspaces, err = systable.Keyspaces(ctx, held)
+	if s.Keyspaces, err = systable.Keyspaces(ctx, held); err != nil {
+		return nil, err
+	}
+	dropped, err := systable.Tombstones(ctx, held)
+	for _, ks := range dropped { // some of its ranges may have survived, as during the drop
+		s.Keyspaces = append(s.Keyspaces, &metapb.KeyspaceRecord{KeyspaceId: uint64(ks), Name: ks.String(), State: metapb.KeyspaceState_KEYSPACE_STATE_DROPPING})
+	}
 	return s, err
 }
 
