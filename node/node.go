@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/faultpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/transportpb"
 	"github.com/cairndb/cairn/api/trustpb"
@@ -189,11 +190,12 @@ func (n *Node) open() (err error) {
 	n.server, err = server.NewServer(server.Config{
 		Bootstrap: bootstrap{n.joiner, n}, Logger: n.cfg.Logger, MaxRequestBytes: n.cfg.MaxRequestBytes, MaxTxnOps: n.cfg.MaxTxnOps, Bound: n.keyspaceByPort,
 		Acceptor: n.creds, Guard: n.guard, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(), Tracer: n.tracer, GRPCGo: n.cfg.GRPCGo,
-		UnixMicros: n.faults.unixMicros,
+		UnixMicros: n.faults.unixMicros, Leaving: n.leaving,
 	})
 	if err != nil {
 		return err
 	}
+	n.registry.OnChange(n.server.UpdateHealth)
 	n.server.Reserve(&transportpb.Transport_ServiceDesc, &nodepb.Membership_ServiceDesc, &nodepb.Ranges_ServiceDesc, &nodepb.Scheduler_ServiceDesc,
 		&nodepb.Leases_ServiceDesc, &nodepb.Replicas_ServiceDesc, &nodepb.Shards_ServiceDesc, &accesspb.Enforcement_ServiceDesc,
 		&trustpb.Trust_ServiceDesc, &trustpb.Signer_ServiceDesc)
@@ -349,6 +351,12 @@ func (n *Node) setServing(ok bool) {
 	if ok {
 		n.servingOnce.Do(func() { close(n.serving) })
 	}
+}
+
+// leaving reports whether this node is being decommissioned, or has left.
+func (n *Node) leaving() bool {
+	state := n.registry.Record(n.disk.Node()).GetState()
+	return state == metapb.NodeState_NODE_STATE_LEAVING || state == metapb.NodeState_NODE_STATE_LEFT
 }
 
 // awaitReady closes n.ready when the node serves, and clients can verify it.

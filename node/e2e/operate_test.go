@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"math/rand/v2"
+	"net/http"
 	"os/exec"
 	"slices"
 	"strings"
@@ -12,9 +13,10 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/encoding/protojson"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	_ "google.golang.org/grpc/health" // enables healthCheckConfig
 
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
 
@@ -108,15 +110,16 @@ func (c *cluster) led(p *proc) (led, held map[uint64]int) {
 	return led, held
 }
 
-// load writes and reads one key after the other, each with a second to be answered, until it is stopped. stop returns an error if a request failed
-// before the given time.
-func (c *cluster) load() (stop func(before time.Time) error) {
-	cl := c.client()
+// load writes and reads one key after the other, each with a second to be answered, until it is stopped; what failed is an error.
+// Its client follows the health checks, as docs/operations.md describes.
+func (c *cluster) load() (stop func() error) {
+	cl := c.clientWith(clientv3.Config{Endpoints: c.endpoints(), DialOptions: []grpc.DialOption{
+		grpc.WithDisableServiceConfig(), grpc.WithDefaultServiceConfig(`{"loadBalancingPolicy": "round_robin", "healthCheckConfig": {}}`),
+	}})
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	var mu sync.Mutex
 	var failed []error
-	var first time.Time
 	count := 0
 	for w := range 2 {
 		wg.Go(func() {
@@ -130,20 +133,17 @@ func (c *cluster) load() (stop func(before time.Time) error) {
 				end()
 				mu.Lock()
 				if count++; err != nil {
-					if len(failed) == 0 {
-						first = time.Now()
-					}
 					failed = append(failed, fmt.Errorf("%s, at %s: %w", key, time.Now().Format("15:04:05.000"), err))
 				}
 				mu.Unlock()
 			}
 		})
 	}
-	return func(before time.Time) error {
+	return func() error {
 		cancel()
 		wg.Wait()
 		c.t.Logf("%d requests", count)
-		if len(failed) > 0 && first.Before(before) {
+		if len(failed) > 0 {
 			return fmt.Errorf("%d of %d requests failed; the first: %w", len(failed), count, failed[0])
 		}
 		if count < 10 {
@@ -151,23 +151,6 @@ func (c *cluster) load() (stop func(before time.Time) error) {
 		}
 		return nil
 	}
-}
-
-// leftAt returns the time at which a node has left the cluster.
-func (c *cluster) leftAt(p *proc, id uint64) time.Time {
-	c.t.Helper()
-	var records []struct{ Value json.RawMessage }
-	if err := json.Unmarshal([]byte(c.want(p, "debug", "records", "node", "-o", "json")), &records); err != nil {
-		c.t.Fatal(err)
-	}
-	for _, raw := range records {
-		r := &metapb.NodeRecord{}
-		if protojson.Unmarshal(raw.Value, r) == nil && r.NodeId == id && r.State == metapb.NodeState_NODE_STATE_LEFT {
-			return time.UnixMicro(r.SinceUnixMicros)
-		}
-	}
-	c.t.Fatalf("no record says that n%d has left", id)
-	return time.Time{}
 }
 
 // A node is drained, and then another is emptied and leaves, while a client that waits a second at most notices nothing.
@@ -199,14 +182,28 @@ func TestDrainAndDecommissionUnderLoad(t *testing.T) {
 	}
 	leaving := s.Nodes[slices.IndexFunc(s.Nodes, func(n statusNode) bool { return n.Address != at.addr && n.ID != leader })]
 	gone, name := leaving.ID, leaving.Name
+	p := c.procs[slices.IndexFunc(c.procs, func(p *proc) bool { return p.addr == leaving.Address })]
+	awaitReadyz := func(want int) {
+		c.eventually(30*time.Second, func() error {
+			if code, said, err := page(p, "/readyz"); code != want {
+				return fmt.Errorf("readyz of %s: got %d %s (%v), want %d", name, code, said, err, want)
+			}
+			return nil
+		})
+	}
+	c.want(at, "node", "decommission", name)
+	awaitReadyz(http.StatusServiceUnavailable)
+	c.want(at, "node", "recommission", name)
+	awaitReadyz(http.StatusOK)
 	out = c.want(at, "node", "decommission", name, "--wait", "--timeout", "90s")
 	if !strings.Contains(out, "left for good") {
 		t.Errorf("decommission: %s", out)
 	}
+	p.wait(30 * time.Second)
 	if _, held := c.led(at); held[gone] != 0 {
 		t.Errorf("%s has left, and holds %d replicas", name, held[gone])
 	}
-	if err := stop(c.leftAt(at, gone)); err != nil { // then the node exits, and requests that it is serving fail
+	if err := stop(); err != nil {
 		t.Error(err)
 	}
 	c.declined(at, "left, which is final", "node", "drain", name)

@@ -85,11 +85,11 @@ func (k *checker) nonLearner(ctx context.Context) error {
 	return errors.New("this node is not in the member list")
 }
 
-// serving returns the status of gRPC's health service: not serving before the cluster has registered the node, nor once it is stopping.
+// serving returns the status of gRPC's health service: not serving before the cluster has registered the node, nor while it is leaving or stopping.
 func (k *checker) serving(ctx context.Context) error {
 	resp, err := healthpb.NewHealthClient(k.cfg.Conn).Check(ctx, &healthpb.HealthCheckRequest{})
 	if err == nil && resp.Status != healthpb.HealthCheckResponse_SERVING {
-		err = errors.New("this node does not serve clients: it has not joined its cluster yet, or is stopping")
+		err = errors.New("clients should use another node: this one has not joined its cluster yet, or is leaving or stopping")
 	}
 	return err
 }

@@ -13,6 +13,7 @@ import (
 	"log/slog"
 	"net/http"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -53,6 +54,8 @@ type Config struct {
 	UnixMicros func() int64
 	// Bound maps listener ports to the keyspace of clients that name none.
 	Bound map[int]string
+	// Leaving reports whether the node is being decommissioned. Call Server.UpdateHealth when that changes. Default: never.
+	Leaving func() bool
 	// GRPCGo serves clients with grpc-go instead of package front, at more CPU per call.
 	GRPCGo bool
 
@@ -73,6 +76,9 @@ func (c *Config) EnsureDefaults() {
 	}
 	if c.UnixMicros == nil {
 		c.UnixMicros = func() int64 { return time.Now().UnixMicro() }
+	}
+	if c.Leaving == nil {
+		c.Leaving = func() bool { return false }
 	}
 	if c.Guard == nil {
 		c.Guard = auth.NewGuard(c.Logger, c.UnixMicros)
@@ -102,6 +108,8 @@ type Server struct {
 	front        *front.Server // serves them otherwise
 	services     *services     // the Config, and the parts of the node
 	health       *health.Server
+	healthMu     sync.Mutex              // orders the updates of health
+	serving      atomic.Bool             // see SetServing
 	late         map[string]*lateService // by name
 	calls        *calls                  // active ones, which a stop drains
 	counts       counts
@@ -238,8 +246,17 @@ func (s *Server) SetServing(ok bool) {
 			s.watchStreams.endAll(err)
 		}
 	}
+	s.serving.Store(ok)
+	s.UpdateHealth()
+}
+
+// UpdateHealth sets the status of the health service. A node that is leaving still serves, but reports that it does not. So load balancers and clients go
+// elsewhere before it exits.
+func (s *Server) UpdateHealth() {
+	s.healthMu.Lock()
+	defer s.healthMu.Unlock()
 	st := healthpb.HealthCheckResponse_NOT_SERVING
-	if ok {
+	if s.serving.Load() && !s.services.Leaving() {
 		st = healthpb.HealthCheckResponse_SERVING
 	}
 	s.health.SetServingStatus("", st)
