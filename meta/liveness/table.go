@@ -174,7 +174,7 @@ func (t *Table) Record(id uint64) *metapb.NodeRecord {
 	return nil
 }
 
-// Step returns the transitions that are due. The table itself changes only with SetRecords, so a transition that failed is returned again.
+// Step returns the transitions that are due. Only SetRecords changes the records, so a transition that was not written is returned again.
 func (t *Table) Step(now base.Instant, unixMicros int64, p Policy) (out []Transition) {
 	t.policy = p
 	if t.stepped != 0 && now.Sub(t.stepped) > t.cfg.Window/2 {

@@ -86,7 +86,7 @@ func Resume(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64) (
 	return Change{Nodes: marked, Op: Changed(op, nowMicros, func(op *metapb.Operation) { op.State, op.Waiting = running, "" })}, nil
 }
 
-// unmark removes the operation's marks. half leaves the nodes cordoned.
+// unmark removes the operation's marks. half is set for a pause, which cordons the nodes instead.
 func unmark(op *metapb.Operation, nodes []*metapb.NodeRecord, nowMicros int64, half bool) (c Change, err error) {
 	reason := fmt.Sprintf("operation %d was cancelled", op.OpId)
 	if half {

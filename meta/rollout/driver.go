@@ -15,7 +15,7 @@ import (
 type Driver struct {
 	state     *State // nil before the first SetState
 	heard     map[uint64]heartbeat
-	listening base.Instant // since when it has received heartbeats without a pause
+	listening base.Instant // since when it has received heartbeats without a gap
 	last      base.Instant // of the last heartbeat from any node
 	rollouts  map[uint64]*memory
 	timers    map[string]timer // times to live, by document
@@ -44,7 +44,7 @@ func (t timer) update(value string, now base.Instant) timer {
 type memory struct {
 	generation uint64
 	revision   int64        // at which it read the record. Reports from before say nothing about it
-	since      base.Instant // when it read it, or resumed after a pause
+	since      base.Instant // when it read it, or the driver last stalled
 	progress   base.Instant // from which the deadline counts
 	inForce    int          // most nodes of the batch that had their target in force
 	asked      uint64       // the last node that got a permit
@@ -119,7 +119,7 @@ func (d *Driver) OnHeartbeat(now base.Instant, h *metapb.HeartbeatRequest) *meta
 	return d.targets(now, h.NodeId)
 }
 
-// listen notices that the driver itself was paused or cut off. Silence during that time says nothing about the nodes.
+// listen notices that the driver's own process has stalled or was cut off. Silence during that time says nothing about the nodes.
 func (d *Driver) listen(now base.Instant) {
 	if now.Sub(d.last) > deafAfter {
 		d.listening = now

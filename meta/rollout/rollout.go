@@ -1,4 +1,4 @@
-// Package rollout brings a change to the nodes of a cluster in stages: a version of a document, a restart, or another binary. It is stepped and pure.
+// Package rollout brings a change to the nodes of a cluster in stages: a version of a document (named settings), a restart, or another binary. It is stepped and pure.
 // docs/rfc/0012-rollouts.md explains each rule with the accident that it prevents.
 //
 // A rollout is an operation in `sys`. It takes one batch of nodes at a time, all from one failure domain:
@@ -6,7 +6,8 @@
 //	no batch → reserved → applying → baking → no batch
 //
 // The Driver runs on the leader of `sys`. Each of its steps is one transaction, valid only if no record of its State has changed, so the next leader continues
-// from the records. Targets are not stored: the driver derives them from the records for each heartbeat, and each Node reports what it has in force.
+// from the records. A node's targets are the versions that it should have, and any restart that is due. They are not stored: the driver derives them
+// for each heartbeat, and each Node reports what it has in force.
 //
 //	start.go    requests of operators
 //	driver.go   heartbeats and targets

@@ -14,7 +14,7 @@ import (
 // Step returns the next change of any rollout, or nil if all wait; their reasons are then in the targets. The survey must have started after SetState.
 func (d *Driver) Step(now base.Instant, nowMicros int64, survey Survey) *Change {
 	if d.listen(now); survey.Began() < d.listening {
-		return nil // it was paused since, and may have been deposed
+		return nil // this process has stalled since, and may no longer lead `sys`
 	}
 	for _, op := range d.state.Rollouts() {
 		s := &step{Driver: d, op: op, r: op.Rollout, m: d.rollouts[op.OpId], survey: survey, now: now, nowMicros: nowMicros}
@@ -147,6 +147,7 @@ func (s *step) evidence(id uint64) (rating int) {
 
 // tell gives the batch its target. It judges safety only after the policy's settle time, because an earlier decision could still move a replica to the batch.
 // The schedulers confirm nothing: within that time they withdraw such moves, or their assignments expire (operation.OperationSettle).
+// Batch is already set only in the rollback of an upgrade that was baking (see revert).
 func (s *step) tell() *Change {
 	if up := filter(s.op.Nodes, s.up); len(up) < len(s.op.Nodes) && !s.r.Reverting {
 		return s.change("released "+operation.FormatNodes(s.op.Nodes)+": a node went down", release)

@@ -92,7 +92,7 @@ func admit(t *nodeTable, n *newcomer) (*change, error) {
 	return &change{record: rec, writes: true, addresses: true, former: former}, nil
 }
 
-// announce decides on a member that has restarted. It is a pure function.
+// announce decides on a member that announces itself. It is a pure function.
 func announce(t *nodeTable, n *newcomer) (*change, error) {
 	old := t.byID(n.node.NodeId)
 	if old == nil {

@@ -223,7 +223,7 @@ func (m *Members) Down(id base.NodeID) bool {
 	if state := m.Record(id).GetState(); state == metapb.NodeState_NODE_STATE_SUSPECT || state == metapb.NodeState_NODE_STATE_FAILED {
 		return true
 	}
-	health, _, _ := m.Health() // a node that is leaving keeps its state
+	health, _, _ := m.Health() // the record of a leaving node never becomes suspect
 	return slices.ContainsFunc(health, func(h *metapb.NodeHealth) bool { return base.NodeID(h.NodeId) == id && h.SuspectedMicros > 0 })
 }
 
@@ -253,7 +253,7 @@ func (m *Members) Join(ctx context.Context, req *clusterpb.JoinRequest) (*cluste
 	return resp, err
 }
 
-// Announce records that another node has restarted. It rejects the stores that the transport would reject.
+// Announce records the announcement of another node. It rejects the stores that the transport would reject.
 func (m *Members) Announce(ctx context.Context, req *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error) {
 	id := base.NodeID(req.GetNode().GetNodeId())
 	if err := m.disk.Starts.Admit(id, req.Lineage); err != nil {

@@ -109,7 +109,7 @@ func (r *Registrar) Join(ctx context.Context, req *clusterpb.JoinRequest) (*clus
 		ClusterCreatedUnixMicros: own.ClusterCreatedUnixMicros, Nodes: nodes, Root: root}, nil
 }
 
-// Announce records the restart of a member.
+// Announce updates the record of a member that has started, was declared failed, or gets no answers to its heartbeats.
 func (r *Registrar) Announce(ctx context.Context, req *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error) {
 	own := r.cfg.Identity()
 	if own.ClusterId == 0 {
