@@ -153,7 +153,7 @@ const (
 	GoalQuorum          // repair ranges with two or more voters down and no margin left
 	GoalRequested       // do what an operation requested
 	GoalReplace         // replace replicas on nodes that failed or left
-	GoalDrain           // empty leaving nodes, move leaders off draining ones
+	GoalDrain           // empty nodes that leave or stay slow, move leaders off draining ones
 	GoalFactor          // have the number of replicas that the policy wants
 	GoalConstraint      // meet the policy's constraints
 	GoalDiversity       // spread voters over localities
@@ -162,7 +162,7 @@ const (
 	GoalSplit           // lead a hot range from the least loaded voter, until meta/load splits it
 )
 
-// Score is the evaluation of one node as a place for a replica. Lower is better.
+// Score shows operators how a node compares as a place for a replica. Lower is better. It only explains the choice, which place.go makes.
 type Score struct {
 	Node base.NodeID
 	// Against is the reason why the node is not eligible. Empty if it is.

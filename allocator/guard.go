@@ -19,8 +19,8 @@ import (
 
 // guard limits replacements in a pass.
 type guard struct {
-	failing, in int // nodes that fail, and nodes in total
-	stop, slow  bool
+	failing, in int  // nodes that fail, and nodes in total
+	stop, slow  bool // replacements are stopped, or slowed
 	text        string
 	tier        int             // index of the FailedTier
 	zones       map[int32]*zone // by prefix; only those over a limit

@@ -8,7 +8,7 @@ import "math"
 const (
 	levelReplicas = iota
 	levelLeaders
-	levelLoad // load, by moving replicas instead of leadership
+	levelLoad // the dimensions of levelLeaders again, balanced by moving replicas (balanceLoad)
 	levels
 )
 
@@ -29,7 +29,7 @@ type imbalance struct {
 	from         int // the first of the level's two dimensions
 	band         float64
 	pressure     []float64 // by slot; -1 for nodes that cannot give
-	coming       bool      // emptied nodes will still give replicas, so underloaded ones are no reason to act
+	coming       bool      // pending repairs will fill underloaded nodes, so those are no reason to balance
 	outside      []bool    // outside the band
 	outsideCount int
 }
@@ -65,7 +65,7 @@ func (p *pass) measureImbalance(level int) *imbalance {
 	return t
 }
 
-// repairs reports whether replicas that an earlier goal moves only wait for their turn.
+// repairs reports whether a goal from GoalQuorum to GoalFactor has ranges to serve, other than those that are blocked for a lasting reason.
 func (s *Snapshot) repairs() bool {
 	waiting := 0
 	for g := GoalQuorum; g <= GoalFactor; g++ {

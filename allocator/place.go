@@ -19,9 +19,9 @@ type search struct {
 	violations      int   // the most constraint violations that are acceptable
 	below           *cost // the result must be better than this; nil accepts all
 	zone            *zone // the failing zone whose replica is replaced
-	slow            bool
-	lastResort      bool // a node whose overload lasts is better than none
-	allowOverloaded bool // an overloaded node is acceptable
+	slow            bool  // the guard slows this replacement; unrelated to Node.Slow
+	lastResort      bool  // the source is leaving: accept a node with OverloadLasts if there is no other
+	allowOverloaded bool  // an overloaded node is acceptable
 }
 
 // candidate is a class of nodes, and the cost of the voters with one of them.

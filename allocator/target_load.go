@@ -28,7 +28,7 @@ func (n *node) weight(d int) float64 {
 	return n.Weight
 }
 
-// newTargetLoad sums what the nodes in the pool hold, and what emptied nodes will give them.
+// newTargetLoad sums what the nodes in the pool hold, and what they will get from nodes that are being emptied.
 func (s *Snapshot) newTargetLoad() (m targetLoad) {
 	var total, weight [dims]float64
 	for i := range s.nodes {
@@ -196,7 +196,7 @@ func (m *targetLoad) deltaRemoveLeader(n *node, load int64) float64 {
 
 // minGain returns by how much a move must reduce the imbalance: half of what it would for two nodes that differ by one item, and at least what it
 // would if they differed by half of the policy's imbalance. So nodes that are equally overloaded, because the underloaded ones are busy, do not
-// exchange replicas.
+// exchange replicas. from is a dimension, as in pressure.
 func (m *targetLoad) minGain(from int, count, amount float64) float64 {
 	t, u := 0.0, 0.0
 	for i, a := range [2]float64{count, amount} {
@@ -226,7 +226,8 @@ func (m *targetLoad) relative(n *node, d int) float64 {
 	return 1
 }
 
-// pressure returns the larger relative deviation in the two dimensions that start at from.
+// pressure returns how far the node is above its share (0.1 is 10 %; negative is below), in the fuller of two dimensions. from is the first of
+// them: dimReplicas (0) for replicas and bytes, dimLeaders for leaders and load.
 func (m *targetLoad) pressure(n *node, from int) float64 {
 	return max(m.relative(n, from), m.relative(n, from+1)) - 1
 }

@@ -55,7 +55,7 @@ func Observe(s *raftgroup.Status, down []base.NodeID) Observed {
 	return o
 }
 
-// Goal is where the range's voters should be. It names at least one.
+// Goal is where the range's voters should be. It names at least one. (allocator.Goal is the reason for a decision.)
 type Goal struct {
 	Voters []base.NodeID // ascending
 	Leader base.NodeID   // the wanted leader; 0 if any voter may lead

@@ -101,7 +101,8 @@ func (r *Reservations) checkRoom(id base.RangeID, bytes int64, urgent, renewed b
 	return ""
 }
 
-// share returns how much of a slot a replica uses. Almost empty ones arrive within milliseconds; a new cluster should receive them together.
+// share returns how many parts of a slot a replica uses; a slot has ReserveSmallShare parts. Almost empty replicas arrive within milliseconds,
+// and a new cluster should receive them together.
 func share(bytes int64) int {
 	if bytes < ReserveSmallBytes {
 		return 1

@@ -12,6 +12,7 @@
 // follows it only from there (change.Assignment). A reservation names its Scheduler, and the node counts all of them (Reservations).
 //
 //	step.go          Step, and when to plan; start here
+//	pass.go          calls allocator.Decide, and keeps its input for the flight recorder
 //	known.go         the inputs: descriptors, nodes, policies, operations, reports
 //	policy.go        converts stored policies; when a node is overloaded
 //	ledger.go        decisions in flight: reserve, assign, finish
