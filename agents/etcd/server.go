@@ -26,7 +26,7 @@ type server struct {
 	command []string
 	log     *slog.Logger
 	stop    func()
-	unused  bool // no process has used the id of a learner at this address; owned by the goroutine of start
+	unused  bool // etcd has not run since the copy was new or had no member, so a learner at this address is new; owned by the goroutine of start
 
 	changing  sync.Mutex // held while the leader changes members
 	confirmed placement
@@ -83,7 +83,7 @@ func (s *server) prepare(ctx context.Context) ([]string, error) {
 		return nil, errors.New("the leader has not added this member")
 	case s.hasData() && !neverServed:
 		return nil, nil
-	case !s.unused || !neverServed:
+	case !s.unused || !neverServed: // an earlier process may have voted with this member id
 		if err := v.remove(ctx, m); err != nil {
 			return nil, err
 		}

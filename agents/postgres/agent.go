@@ -23,6 +23,8 @@
 //	settings.go   the configuration files of a server
 //	document.go   settings from Cairn, and reading them back
 //	adopt.go      take over a running server, and hand it back
+//	config.go     the agent's configuration file
+//	http.go       health checks and metrics
 //	module/       the part of fencing that runs inside the server
 package postgres
 

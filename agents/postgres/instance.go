@@ -328,7 +328,7 @@ func (in *instance) configOption() []string {
 	return nil
 }
 
-// start follows prepareStart.
+// start starts the server. The caller has called prepareStart.
 func (in *instance) start(ctx context.Context, options ...string) error {
 	in.log.Info("starting the server", "options", options)
 	in.lastStart, in.killed = time.Now(), false

@@ -40,7 +40,7 @@ type Lender struct {
 	last   base.Instant // deadline of the last request
 	until  base.Instant // latest deadline that the agent may hold
 
-	// Deadlines of rights that have ended, possibly without the agent's knowledge: with the last request, or with an earlier session.
+	// Deadlines of ended rights that the agent may still use: recalled by a request that it has not answered yet, or abandoned with an earlier session.
 	recalled, abandoned map[base.RangeID]base.Instant
 }
 

@@ -43,7 +43,8 @@ func (a *agent) Confirm(ctx context.Context, c shard.Copy) error {
 	return err
 }
 
-// Yield implements shard.Storage. It first waits until the agent has returned the lease, which would otherwise block the transfer of leadership.
+// Yield implements shard.Storage. The caller has revoked the loan. Yield first waits until a Lend has told the agent, because a lent lease blocks the transfer
+// of leadership.
 func (a *agent) Yield(ctx context.Context, id shard.ID, e shard.Epoch, to shard.Member) (shard.Position, error) {
 	flushed := make(chan struct{})
 	select {
