@@ -28,7 +28,7 @@ func (j *Joiner) AnnounceSelf(ctx context.Context, book func() []*metapb.NodeRec
 	}
 	id := j.outcome.Identity
 	found, err := j.findMembers(ctx)
-	if err != nil {
+	if err != nil && !j.announced.Load() { // later, the cluster has confirmed the store, so it is the address that is wrong
 		return nil, err
 	}
 	node := j.self()
@@ -40,6 +40,7 @@ func (j *Joiner) AnnounceSelf(ctx context.Context, book func() []*metapb.NodeRec
 		resp, err := j.announceRound(ctx, j.announceTo(found, book()), req, local)
 		switch {
 		case err == nil:
+			j.announced.Store(true)
 			j.cfg.Logger.Info("announced to the cluster", "node", id.NodeId, "nodes", len(resp.Nodes))
 			return resp, nil
 		case isFinal(err):

@@ -42,6 +42,7 @@ type Joiner struct {
 	entered chan struct{} // closed when outcome is set
 
 	waiting      atomic.Pointer[string] // why the last round did not make this node a member
+	announced    atomic.Bool            // the cluster has recorded this start
 	warnRejected sync.Once
 }
 

@@ -140,6 +140,26 @@ func TestStoreOfAnotherClusterIsRefused(t *testing.T) {
 	wantRefused(t, err, "belongs to cluster")
 }
 
+// A node announces itself again when its heartbeats get no answer. Another cluster may have taken an old address of --join by then.
+func TestServingNodeIgnoresAnotherCluster(t *testing.T) {
+	w := newWorld(t)
+	a, b := w.cluster(2), w.cluster(1)[0]
+	b.stop()
+	a[1].stop()
+	a[1].cfg = JoinConfig{Addresses: []string{b.address}}
+	a[1].start()
+	a[1].mustEnter()
+	book := func() []*metapb.NodeRecord { return []*metapb.NodeRecord{a[0].record(t, 1)} }
+	if _, err := a[1].entry.AnnounceSelf(t.Context(), book, a[1].registrar.Announce); err != nil {
+		t.Fatal(err)
+	}
+	b.start()
+	b.mustEnter()
+	if _, err := a[1].entry.AnnounceSelf(t.Context(), book, a[1].registrar.Announce); err != nil {
+		t.Errorf("second announcement: got %v, want no error", err)
+	}
+}
+
 // A member that restarts does not wait for an address that accepts connections and never answers, whether it is from --join or from a record.
 func TestRestartDoesNotWaitForSilentAddress(t *testing.T) {
 	w := newWorld(t)
