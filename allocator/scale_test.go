@@ -27,7 +27,7 @@ func member(i int, state allocator.NodeState) allocator.Node {
 func newCluster(nodes, ranges, perNode int) *cluster {
 	c := &cluster{snap: allocator.NewSnapshot(), nodes: nodes, ranges: ranges, came: map[string]bool{}}
 	p := allocator.DefaultPolicy()
-	p.MovesPerNode, p.Moves, p.FailedTier = perNode, nodes*perNode, ""
+	p.MovesPerNode, p.Moves = perNode, nodes*perNode
 	c.snap.SetPolicy(p)
 	for i := range nodes {
 		c.snap.SetNode(member(i, allocator.Active))

@@ -264,7 +264,7 @@ func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
 		}
 	}
 	if e.decision.Goal == allocator.GoalDrain {
-		return fmt.Sprintf("%s is no longer draining", list(e.decision.Removes))
+		return fmt.Sprintf("%s is no longer leaving or slow", list(e.decision.Removes))
 	}
 	return fmt.Sprintf("%s is back", list(e.decision.Removes))
 }
