@@ -42,7 +42,7 @@ type Node struct {
 	// SlowFor is how long it has been slow.
 	SlowFor time.Duration
 	// Overloaded is the reason why moves avoid the node now, such as writes that take longer than usual, or empty. Nothing moves away
-	// because of it. Urgent repairs (isUrgent) use the node if they find no other.
+	// because of it. Urgent repairs (isUrgent) use the node if they find no other of equal cost (topology.go).
 	Overloaded string
 	// OverloadLasts reports that waiting has not helped. The node then takes the replicas of a leaving node that no other can take, one at a time.
 	OverloadLasts bool

@@ -4,7 +4,7 @@ import "fmt"
 
 // Replacement of voters on nodes that failed, left, have no record, or have been suspect for the placement's FailedAfter. The guards (guard.go) slow or
 // stop it. If no node can take a replica, lost voters are removed only if that makes the range safer: of five voters with two lost, three remain, and one
-// more may fail. If only one voter is lost, it is removed only if its node has left, and so cannot return.
+// more may fail. A single lost voter is removed only if its node has left. Both need Placement.AtLeast, which by default only Cairn's own keyspaces set.
 
 func (s *Snapshot) lostVoter(v *view) slot {
 	for _, n := range v.voters.slice() {

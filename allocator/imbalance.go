@@ -2,7 +2,7 @@ package allocator
 
 import "math"
 
-// Two levels are balanced: what nodes hold, and what they lead. Balancing starts when a node deviates from its share by more than the policy's
+// A level is balanced as a unit: what nodes hold, or what they lead. Balancing starts when a node deviates from its share by more than the policy's
 // imbalance, and continues until all are within a quarter of it or nothing helps. So small fluctuations move nothing, and what moves, moves
 // once.
 const (

@@ -194,8 +194,8 @@ func (m *targetLoad) deltaRemoveLeader(n *node, load int64) float64 {
 	return m.delta(n, dimLeaders, -1) + m.delta(n, dimLoad, -float64(load))
 }
 
-// minGain returns by how much a move must reduce the imbalance: half of what it would for two nodes that differ by one item, and at least what it
-// would if they differed by half of the policy's imbalance. So nodes that are equally overloaded, because the underloaded ones are busy, do not
+// minGain returns by how much a move must reduce the imbalance. In one dimension, two nodes of weight one must differ by more than 1.25 times the
+// item, and by more than the item plus minGap. So nodes that are equally overloaded, because the underloaded ones are busy, do not
 // exchange replicas. from is a dimension, as in pressure.
 func (m *targetLoad) minGain(from int, count, amount float64) float64 {
 	t, u := 0.0, 0.0

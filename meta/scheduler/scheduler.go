@@ -15,6 +15,9 @@
 //	pass.go          calls allocator.Decide, and keeps its input for the flight recorder
 //	known.go         the inputs: descriptors, nodes, policies, operations, reports
 //	policy.go        converts stored policies; when a node is overloaded
+//	weight.go        node weights from disks and cores
+//	shardload.go     holds back the loads of shards until they are steady
+//	explain.go       why a range is where it is
 //	ledger.go        decisions in flight: reserve, assign, finish
 //	withdraw.go      abandoned decisions
 //	reservations.go  the receiving node's side
