@@ -1,5 +1,6 @@
 // Package liveness decides which nodes are healthy. This file has the states of a node's record and their transitions. The Table, on the leader of `sys`, derives
 // transitions from the heartbeats of all nodes. The package is pure: records, heartbeats and time go in, changed records and reasons come out.
+// The states guide placement (meta/scheduler). Failover does not wait for them: it follows from support (raftgroup/support).
 //
 //	joining → active ⇄ suspect → failed → active again, under a higher epoch
 //	active, suspect → leaving → left, or active again if it is recommissioned
@@ -183,7 +184,7 @@ func Apply(r *metapb.NodeRecord, e Event, reason string, unixMicros int64) (*met
 }
 
 // Announce returns the record after the node announced itself with the properties in announced, or r itself if nothing changes. Decisions of others, such
-// as a cordon, stay. A suspect node stays suspect until it restarts: reaching one node does not prove that others hear it.
+// as a cordon, stay. Only the announcement of a new start clears suspicion: reaching one node does not prove that others hear it.
 func Announce(r, announced *metapb.NodeRecord, reason string, unixMicros int64) (*metapb.NodeRecord, error) {
 	own := proto.CloneOf(r)
 	own.Address, own.Locality, own.Version, own.Incarnation = announced.Address, announced.Locality, announced.Version, announced.Incarnation

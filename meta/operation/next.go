@@ -233,7 +233,7 @@ func stalled(op *metapb.Operation, w *ClusterState, m measure) string {
 	switch {
 	case w.Why != "":
 		return rest + ": " + w.Why
-	case op.Kind == decommission && takers(&Known{Nodes: others(op, w.Nodes)}) == takers(&Known{}):
+	case op.Kind == decommission && takers(&Known{Nodes: others(op, w.Nodes)}) == takers(&Known{}): // the text for "no node"
 		return rest + ", and no other node accepts replicas: uncordon or add one"
 	case len(m.some) > 0:
 		return rest + fmt.Sprintf(", without a decision yet: see cairn range why %s", base.RangeID(slices.Min(m.some)))

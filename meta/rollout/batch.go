@@ -108,8 +108,8 @@ func (s *State) away(except *metapb.Operation) []uint64 {
 	return ids
 }
 
-// Conflict returns why nodes cannot be reserved now, or "": an operation of one of the given kinds has reserved another failure domain. A rollout also has its
-// nodes to itself.
+// Conflict returns why nodes cannot be reserved now, or "": an operation of one of the given kinds has reserved one of them, or a node in
+// another failure domain.
 func (s *State) Conflict(nodes []uint64, kinds ...metapb.OperationKind) string {
 	domains := s.domains()
 	for _, op := range s.Operations {

@@ -35,6 +35,7 @@ const (
 	// downAfter is the time without a heartbeat after which the driver counts a node as down: longer than a failover of `sys` on a busy machine.
 	downAfter = 10 * time.Second
 	// deafAfter is the time without any heartbeat, not even its own node's, after which the driver assumes that its process has stalled.
+	// It is also the age at which one node's report is too old to judge by.
 	deafAfter = 3 * time.Second
 	// permitLasts is how long after a safety check the driver tells a node to restart, and answerLasts how long after its heartbeat the node obeys.
 	permitLasts = 2 * time.Second

@@ -69,8 +69,8 @@ type Change struct {
 type Survey interface {
 	// Began returns when collecting began.
 	Began() base.Instant
-	// Unsafe returns why the nodes must not be away together, in addition to those that are down or behind, or "". Unless they really stop, it ignores ranges
-	// with too few voters to tolerate any failure.
+	// Unsafe returns why the nodes must not be away together, in addition to those that are down or behind, or "". stop is false for a change of
+	// settings; then it ignores ranges with too few voters to tolerate any failure.
 	Unsafe(nodes []uint64, stop bool) string
 	// Behind returns why a node has not caught up, or "".
 	Behind(node uint64) string

@@ -28,7 +28,7 @@ func (j *Joiner) AnnounceSelf(ctx context.Context, book func() []*metapb.NodeRec
 	}
 	id := j.outcome.Identity
 	found, err := j.findMembers(ctx)
-	if err != nil && !j.announced.Load() { // later, the cluster has confirmed the store, so it is the address that is wrong
+	if err != nil && !j.announced.Load() { // once the cluster has accepted this start, a wrong address in --join must not stop the node
 		return nil, err
 	}
 	node := j.self()
