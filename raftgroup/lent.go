@@ -24,7 +24,7 @@ func (l *Loop) lent(id base.RangeID) bool {
 func (g *group) lendable() bool { return g.lease.visible && g.managed() }
 
 // lentBeyondLease reports whether a loan may rest on an earlier configuration. The leader must not propose the next one then: only the quorums of
-// consecutive configurations intersect.
+// consecutive configurations intersect. Until the current view is published, loans are still renewed from the previous one.
 func (l *Loop) lentBeyondLease(g *group) bool {
 	if !g.managed() || !l.lent(g.id) {
 		return false

@@ -1,5 +1,5 @@
-// Package etcd is a storage agent that lets Cairn place the members of etcd clusters. Each shard is one cluster, in a group with --election database.
-// etcd fences its own leaders, so this agent uses no lease.
+// Package etcd is a storage agent that lets Cairn place the members of etcd clusters. Each shard is one cluster, in a group with --election database,
+// which --storage etcd implies. etcd fences its own leaders, so this agent uses no lease.
 //
 // Three rules keep a cluster safe:
 //

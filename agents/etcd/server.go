@@ -26,14 +26,14 @@ type server struct {
 	command []string
 	log     *slog.Logger
 	stop    func()
-	unused  bool // etcd has not run since the copy was new or had no member, so a learner at this address is new; owned by the goroutine of start
+	unused  bool // no process can have used the member id at this address: etcd has not run since the address had no member; owned by start's goroutine
 
 	changing  sync.Mutex // held while the leader changes members
-	confirmed placement
+	confirmed placement  // of the last Confirm; the leader changes members only towards this one
 
 	mu        sync.Mutex
-	placement placement
-	voters    int // as the local member last knew them; 0: unknown
+	placement placement // of the last Follow
+	voters    int       // as the local member last knew them; 0: unknown
 	status    shard.Status
 	notify    func()
 }
@@ -64,14 +64,14 @@ func (s *server) start() {
 	})
 }
 
-// prepare returns the flags with which etcd may start, or what it waits for.
+// prepare returns the flags with which etcd may start: none if it restarts from its data. An error is the reason to wait.
 func (s *server) prepare(ctx context.Context) ([]string, error) {
 	p := s.current()
 	if _, err := os.Stat(s.path(bootstrapMarker)); err == nil && p.Epoch == 0 { // Cairn changes no members before it knows a leader, so all get the same list
 		return append(p.initialCluster("new", p.peerURLs()), fmt.Sprint("--initial-cluster-token=", p.GroupID)), nil
 	}
 	v, err := survey(ctx, p)
-	if err != nil && s.hasData() { // the quorum may depend on this member
+	if err != nil && s.hasData() { // start anyway: the quorum may depend on this member
 		return nil, ctx.Err()
 	} else if err != nil {
 		return nil, err
@@ -174,7 +174,7 @@ func (s *server) poll(ctx context.Context) error {
 		st.Leader, st.Term, st.Bytes = 0, shard.Epoch(own.RaftTerm), own.DbSize
 		st.Held = shard.Held{Position: shard.Position{Epoch: st.Term, Offset: own.RaftAppliedIndex}, Whole: true}
 		for _, m := range members {
-			// etcd reads the term before and after the leader. If the two differ, the leader may belong to the earlier one.
+			// etcd reads own.Leader between Header.RaftTerm and RaftTerm. If the terms differ, the leader may belong to the earlier one.
 			if r := p.at(m.PeerURLs[0]); r != nil && m.ID == own.Leader && own.Header.RaftTerm == own.RaftTerm {
 				st.Leader = r.ID
 			}
@@ -206,8 +206,8 @@ func (s *server) lead(ctx context.Context, p placement) {
 	}
 }
 
-// leave removes the local member if the cluster may depend on it. That is the case only if Cairn lowers the number of voters: in a swap, Confirm has removed
-// the member already. With minVoters or fewer the whole group is being dropped, and no quorum will remain to remove the last members.
+// leave removes the local member before Drop stops it, so that no dead voter counts in etcd's quorum. That is needed only if Cairn lowers the number of voters:
+// in a swap, Confirm has removed the member already. With minVoters or fewer the whole group is being dropped, and no quorum will remain to remove the last members.
 func (s *server) leave(ctx context.Context) error {
 	s.mu.Lock()
 	p, n := s.placement, s.voters

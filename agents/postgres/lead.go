@@ -152,7 +152,7 @@ func (in *instance) restartForPromotion(ctx context.Context, timeline shard.Epoc
 func (in *instance) awaitPromotion(ctx context.Context, c shard.Copy, local *session) error {
 	local.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connect(ctx) }
 	err := poll(ctx, func() (bool, error) {
-		if exists(in.server.path("standby.signal")) { // a server that is starting ignores the request
+		if exists(in.server.path("standby.signal")) { // the promotion deletes it; ask until then, because a server that is starting ignores the request
 			if err := os.WriteFile(in.server.path("promote"), nil, 0o600); err != nil {
 				return false, err
 			}

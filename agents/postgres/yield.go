@@ -71,7 +71,7 @@ func (p *primary) yield(ctx context.Context, to shard.Member) (shard.Position, e
 func (p *primary) shutDown(ctx context.Context, to shard.Member) (at shard.Position, err error) {
 	server := p.in.server
 	server.signal(syscall.SIGINT)
-	server.signalAll("", syscall.SIGCONT)
+	server.signalAll("", syscall.SIGCONT) // the watchdog may have frozen it
 	successor, err := p.in.connectPeer(ctx, to.Endpoint)
 	if err != nil {
 		return at, err

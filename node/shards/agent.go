@@ -23,8 +23,8 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// agent is the storage of a group in another process, which serves agentpb.Agent on a Unix socket. docs/agents.md describes the protocol, and meta/lending
-// decides what the agent may serve.
+// agent is the node's client of a storage agent, and implements shard.Storage by calls over its Unix socket. docs/agents.md describes the protocol, and
+// meta/lending decides what the agent may serve.
 type agent struct {
 	group   *Group
 	lender  *store.Lender

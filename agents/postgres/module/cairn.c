@@ -71,7 +71,7 @@ map_lease(void)
 	return words != NULL;
 }
 
-/* A server is promoted at most once, and only after that does its copy get a right to serve. So any epoch in the file is its own. */
+/* A server is promoted at most once per start, and only then does its copy get a right to serve. So any epoch in the file is its own. */
 static bool
 has_lease(void)
 {
