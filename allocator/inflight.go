@@ -147,15 +147,16 @@ func (s *Snapshot) setReason(at row, g Goal, w reason) {
 	}
 	if e.reason != reasonNone {
 		s.blocked[e.goal][e.reason].count--
+		s.blocked[e.goal][e.reason].ids ^= e.id
 	}
 	e.goal, e.reason = g, w
 	if w != reasonNone {
 		s.blocked[g][w].count++
-		s.blocked[g][w].last = e.id
+		s.blocked[g][w].ids ^= e.id
 	}
 }
 
 type blockedRanges struct {
 	count int
-	last  base.RangeID
+	ids   base.RangeID // the XOR of their IDs: with a count of 1, the ID of that range
 }

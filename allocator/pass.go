@@ -321,7 +321,7 @@ func (p *pass) withheld() []Withheld {
 			}
 			h := Withheld{Goal: Goal(g), Reason: p.reasonText(Goal(g), reason(w)), Count: t.count, Guard: reason(w) == reasonManyFailures}
 			if t.count == 1 {
-				h.Range = t.last
+				h.Range = t.ids
 			}
 			held = append(held, h)
 		}

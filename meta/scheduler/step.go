@@ -114,7 +114,10 @@ type blockedGoal struct {
 func (s *Scheduler) reportBlocked() {
 	blocked := make(map[allocator.Goal]blockedGoal)
 	for _, w := range s.withheld {
-		h, ok := s.blocked[w.Goal]
+		h, ok := blocked[w.Goal] // a goal may have several reasons
+		if !ok {
+			h, ok = s.blocked[w.Goal]
+		}
 		if !ok {
 			h.since = s.now
 		}
