@@ -61,7 +61,7 @@ func (c *RestoreConfig) Validate() error {
 		errs = append(errs, fmt.Errorf("invalid revision bump %d", c.BumpRevision))
 	}
 	if c.BumpRevision > 0 && !c.MarkCompacted {
-		errs = append(errs, errors.New("a revision bump requires marking older revisions as compacted, because watches would otherwise miss the gap"))
+		errs = append(errs, errors.New("--bump-revision requires --mark-compacted, because watches would otherwise miss the gap"))
 	}
 	return errors.Join(errs...)
 }

@@ -60,7 +60,7 @@ func (m *Manager) judgeStop(ctx context.Context, nodes []uint64, hold time.Durat
 		}
 		resp = state.safeToStop(operation.NodesOnHold(append(slices.Clip(r.ops), c.Op)), c.Op.Nodes)
 		if why := r.state().Conflict(c.Op.Nodes, metapb.OperationKind_OPERATION_KIND_ROLLOUT); why != "" {
-			resp.Safe, resp.Findings = false, append(resp.Findings, &clusterpb.StopFinding{What: why, Next: "wait for the rollout, or pause it (cairn op pause)"})
+			resp.Safe, resp.Findings = false, append(resp.Findings, &clusterpb.StopFinding{What: why, Next: "wait for the rollout, or pause it between two batches (cairn op pause)"})
 		}
 		if !resp.Safe || hold <= 0 {
 			return false, nil
