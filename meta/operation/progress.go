@@ -50,7 +50,8 @@ func (t *ReplicaCounts) Of(node uint64) Holding {
 	return Holding{}
 }
 
-// Pace measures the progress of an operation by the monotonic clock of one node. It is not stored: the next leader measures anew.
+// Pace measures the progress of an operation by the monotonic clock of one node. It is not stored: each leader of `sys` starts its own, and continues it
+// when it leads again.
 type Pace struct {
 	since        base.Instant // start of the measurement; 0 if there is none yet
 	first, bytes uint64

@@ -29,6 +29,21 @@ type driver struct {
 	sizes     map[uint64]int64                   // size of that range when first found
 }
 
+// retain forgets all operations but the active ones among ops.
+func (d *driver) retain(ops []*metapb.Operation) {
+	d.pace, d.relocated, d.sizes = ofActive(d.pace, ops), ofActive(d.relocated, ops), ofActive(d.sizes, ops)
+}
+
+func ofActive[V any](byID map[uint64]V, ops []*metapb.Operation) map[uint64]V {
+	out := make(map[uint64]V)
+	for _, op := range ops {
+		if v, ok := byID[op.OpId]; ok && operation.Active(op) {
+			out[op.OpId] = v
+		}
+	}
+	return out
+}
+
 // run drives the operations on the node that leads `sys`, after each change of `sys` and periodically while an operation is active.
 func (m *Manager) run() {
 	again := time.NewTimer(0)
@@ -42,7 +57,7 @@ func (m *Manager) run() {
 		}
 		again.Stop()
 		if !m.leads() {
-			m.drive = driver{} // the next leader measures again
+			m.drive = driver{pace: m.drive.pace} // or short terms would restart every wait, and a decommission or hold would never end
 			m.counts.running.Store(0)
 			m.counts.paused.Store(0)
 			continue // a role change wakes the loop
@@ -62,19 +77,10 @@ func (m *Manager) stepAll() (time.Duration, bool) {
 		m.cfg.Logger.Debug("cannot read the operations; trying again", "error", err)
 		return operationPoll, true
 	}
-	if m.drive.pace == nil {
-		m.drive.pace, m.drive.relocated = make(map[uint64]*operation.Pace), make(map[uint64]*metapb.RangeDescriptor)
-		m.drive.sizes = make(map[uint64]int64)
-	}
+	m.drive.retain(r.ops)
 	m.countActive(r.ops)
 	wait, timed := time.Duration(0), false
 	for _, op := range r.ops {
-		if !operation.Active(op) {
-			delete(m.drive.pace, op.OpId)
-			delete(m.drive.relocated, op.OpId)
-			delete(m.drive.sizes, op.OpId)
-			continue
-		}
 		if op.Rollout != nil || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
 			continue
 		}

@@ -6,17 +6,20 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/raftgroup"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -93,6 +96,46 @@ func TestNextLeaderContinuesOperation(t *testing.T) {
 	if n := w.node(t, follower, 3); n.State != metapb.NodeState_NODE_STATE_LEFT || n.Epoch != 2 {
 		t.Errorf("node record at the end: got %v, want LEFT at epoch 2", n)
 	}
+}
+
+// flappingStore is the store of a node that gains and loses the leadership of sys.
+type flappingStore struct {
+	localStore
+	leader *atomic.Bool
+}
+
+func (s flappingStore) State(id base.RangeID) (raftgroup.StateChange, bool) {
+	return localStore{leads: s.leader.Load()}.State(id)
+}
+
+// Balancing may move the leadership of sys so often that no term lasts for OperationSettle.
+func TestDecommissionEndsWithShortTerms(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, 5, three...)
+		m, leader := w.manager(false), new(atomic.Bool)
+		m.cfg.Store = flappingStore{localStore{w: w}, leader}
+		if _, _, err := m.Begin(t.Context(), &metapb.Operation{Kind: decommission, Nodes: []uint64{5}}, false); err != nil {
+			t.Fatal(err)
+		}
+		for _, d := range w.ranges {
+			d = proto.CloneOf(d)
+			d.Replicas = slices.DeleteFunc(d.Replicas, func(r *metapb.Replica) bool { return r.NodeId == 5 })
+			w.putDescriptor(t, d)
+		}
+		m.Start()
+		defer m.Stop()
+		for term, want := range []metapb.NodeState{metapb.NodeState_NODE_STATE_LEAVING, metapb.NodeState_NODE_STATE_LEAVING, metapb.NodeState_NODE_STATE_LEFT} {
+			for _, leads := range []bool{true, false} {
+				leader.Store(leads)
+				m.OnReplicaChanged(raftgroup.StateChange{Range: base.RangeSys})
+				synctest.Wait()
+			}
+			if got := w.node(t, m, 5).State; got != want {
+				t.Fatalf("after term %d: got %s, want %s", term, got, want)
+			}
+			w.advance(operation.OperationSettle / 2)
+		}
+	})
 }
 
 // The pause between two scans of the index depends on the cost of a scan. The time that a scan waits for a range without a leader does not count.
