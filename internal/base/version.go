@@ -8,7 +8,7 @@ import (
 )
 
 // Release is the version of this source tree.
-const Release = "0.2.1"
+const Release = "0.3.0-dev"
 
 // Version is the part of a release that decides about compatibility: formats, messages and features change only with it.
 type Version struct{ Major, Minor uint32 }

@@ -19,8 +19,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// previousCommit is the last commit of the previous version, 0.1. Every change must keep the upgrade from it working, and the way back.
-const previousCommit = "d2f83fd9"
+// previousCommit is release 0.2.1. Every change must keep the upgrade from it working, and the way back.
+const previousCommit = "a6389309"
 
 // buildPrevious builds the binary of previousCommit.
 func buildPrevious(t *testing.T) string {
@@ -68,10 +68,6 @@ func (c *cluster) replaceBinary(p, at *proc, exe string) {
 	p.exe = exe
 	p.start()
 	c.eventually(time.Minute, func() error {
-		// Version 0.1 hands shards over to a node that has no support yet.
-		if out, _ := run(time.Minute, "node", "matrix", "--host", p.addr); !strings.Contains(out, p.name) || regexp.MustCompile(`(?m)^db\d .* (no|\?)( |$)`).MatchString(out) {
-			return fmt.Errorf("not all nodes support each other:\n%s", out)
-		}
 		_, err := run(time.Minute, "node", "uncordon", p.name, "--host", p.addr)
 		return err
 	})
@@ -118,24 +114,18 @@ func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 	needQuietMachine(t)
 	previous := buildPrevious(t)
 	c := startAgents(t, 5, previous)
-	c.awaitOutput(`(?s)(active +0\.1\.0.*){5}`, "status")
-	// In 0.1, a manual merge hangs if the balancer moves the left range.
-	c.wantOutput("exit 0", "policy set balance=off")
+	c.awaitOutput(`(?s)(active +0\.2\.1.*){5}`, "status")
 	c.wantOutput("exit 0", "shard-group create orders --shards 10 --wait")
 	loads := []*traffic{c.etcdTraffic(), c.databaseTraffic("orders", 4)}
-	// Version 0.1 reports an unknown outcome if it forwards a write of etcd's API to a node that is starting or stopping: two for each client, of thousands.
-	// No write to the database may fail.
-	loads[0].allowed.Store(8)
 
 	for i, p := range c.procs {
 		if c.replaceBinary(p, p, binary); i == 1 {
 			c.useWholeAPI("up")
-			c.wantOutput(`version 0\.1\.0\S* has no flight recorder`, "debug bundle "+filepath.Join(t.TempDir(), "bundle.zip"))
-			c.wantOutput(`db\d last ran 0\.1\.0.*\nexit 1`, "upgrade finalize")
+			c.wantOutput("exit 0", "debug bundle "+filepath.Join(t.TempDir(), "bundle.zip"))
+			c.wantOutput(`db\d last ran 0\.2\.1.*\nexit 1`, "upgrade finalize")
 		}
 	}
-	c.awaitOutput(`cluster version 0\.1; all nodes run .*going back is possible`, "upgrade status")
-	c.wantOutput(`needs cluster version 0\.2.*finalize\nexit 1`, "config set orders --file "+c.file("{}"))
+	c.awaitOutput(`cluster version 0\.2; all nodes run .*going back is possible`, "upgrade status")
 	for i, p := range c.procs {
 		if c.replaceBinary(p, c.procs[0], previous); i == 1 {
 			c.useWholeAPI("down")
@@ -150,7 +140,7 @@ func TestUpgradeFromPreviousVersionUnderLoad(t *testing.T) {
 		p.exe = binary
 		p.start()
 	}
-	c.awaitOutput(`cluster version 0\.2 finalized`, "upgrade finalize")
+	c.awaitOutput(`cluster version 0\.3 finalized`, "upgrade finalize")
 	c.setConfig("orders", "commit_delay: 1ms")
 	c.roll("5 of 5 nodes changed", "config rollout orders --stages 1 --settle 1ms --bake 3s") // and each node has learned the version
 	newcomer := newProc(t, "db6", freeAddrs(t, 1)[0], "--join", c.procs[1].addr)

@@ -12,9 +12,8 @@ version=${1:-}
 notes=$(awk '/^## /{on = $2 == "Unreleased"; next} on && (NF || seen++)' CHANGELOG.md)
 grep -q '^- ' <<<"$notes" || fail "describe the changes under Unreleased in CHANGELOG.md"
 
-old=$(sed -n 's/^const Release = "\(.*\)"$/\1/p' internal/base/version.go)
 sed -i "s/^const Release = .*/const Release = \"$version\"/" internal/base/version.go
-sed -i -E "s/(cairn[:_])${old//./\\.}/\1$version/g" deploy/kubernetes/cairn.yaml docs/install.md
+sed -i -E "s/(cairn[:_])[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?/\1$version/g" deploy/kubernetes/cairn.yaml docs/install.md
 sed -i "s/^## Unreleased$/&\n\n## $version - $(date -u +%F)/" CHANGELOG.md
 git commit --quiet --all --message "release: $version"
 git tag --cleanup=whitespace --annotate "v$version" --message "Cairn $version" --message "$notes"
