@@ -129,10 +129,6 @@ proto-check: ## check that the generated files are up to date
 fuzz: ## run each fuzz target for FUZZTIME (10s)
 	tools/fuzz.sh $(FUZZTIME) $(PART)
 
-.PHONY: conformance
-conformance: ## run h2spec and gRPC's interoperability cases against node/front
-	cd tools/conformance && go test -count=1 .
-
 .PHONY: govulncheck
 govulncheck: ## search the dependencies for known vulnerabilities (needs access to Go's database of them)
 	tools/govulncheck.sh

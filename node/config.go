@@ -74,8 +74,6 @@ type Config struct {
 	Retention retention.Policy
 	// OwnHistory is how long the history of Cairn's own keyspaces is kept. 0: maintenance.OwnHistory.
 	OwnHistory time.Duration
-	// GRPCGo serves gRPC with grpc-go instead of package front (RFC 15), at more CPU per call.
-	GRPCGo bool
 	// UnsafeTesting lets any client inject disk and clock faults. Only for tests, on data of their own.
 	UnsafeTesting bool
 	// SupportInterval is how often the node requests the support that its leases need, and SupportDuration how long a promise lasts. 0: the defaults

@@ -189,7 +189,7 @@ func (n *Node) open() (err error) {
 	}
 	n.server, err = server.NewServer(server.Config{
 		Bootstrap: bootstrap{n.joiner, n}, Logger: n.cfg.Logger, MaxRequestBytes: n.cfg.MaxRequestBytes, MaxTxnOps: n.cfg.MaxTxnOps, Bound: n.keyspaceByPort,
-		Acceptor: n.creds, Guard: n.guard, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(), Tracer: n.tracer, GRPCGo: n.cfg.GRPCGo,
+		Acceptor: n.creds, Guard: n.guard, Dial: n.dialMembers(), ConnectionAge: n.connectionAge(), Tracer: n.tracer,
 		UnixMicros: n.faults.unixMicros, Leaving: n.leaving,
 	})
 	if err != nil {

@@ -43,7 +43,6 @@ type startFlags struct {
 	expect                   int
 	replaceLost              bool
 	unsafeTesting            bool
-	grpcGo                   bool
 	listenKeyspace           map[string]string
 	splitBytes               int64
 	splitQPS                 float64
@@ -183,7 +182,6 @@ func (f *startFlags) register(c *cobra.Command) {
 	fs.Int64Var(&f.quota, "quota-backend-bytes", 0, "raise the alarm NOSPACE, which blocks writes that add data, when the store exceeds `BYTES`; 0: never")
 	fs.StringVar(&f.compactMode, "auto-compaction-mode", "periodic", "`MODE` of automatic compaction: periodic or revision")
 	fs.StringVar(&f.compactKeep, "auto-compaction-retention", "0", "history to keep: `N` hours or a duration such as 30m; with mode revision, a number of revisions; 0: everything")
-	fs.BoolVar(&f.grpcGo, "grpc-go", false, "serve gRPC with the library grpc-go, which needs more CPU per call; for a client that fails with Cairn's own server")
 	fs.BoolVar(&f.unsafeTesting, "unsafe-testing", false, "for tests only: allow anyone who can reach this node to inject disk and clock faults")
 	fs.DurationVar(&f.supportInterval, "support-interval", support.SupportInterval, "interval at which this node renews its support from other nodes, on which its leases depend")
 	fs.DurationVar(&f.supportDuration, "support-duration", support.SupportDuration, "how long that support lasts, and about how long a failover takes; at least twice the interval, at most "+support.SupportMaxDuration.String())
@@ -196,6 +194,8 @@ func (f *startFlags) register(c *cobra.Command) {
 	completeValues(c, "log-format", "text", "json")
 	completeValues(c, "auto-compaction-mode", "periodic", "revision")
 	_ = fs.MarkHidden("pprof") // the flag was just defined
+	fs.Bool("grpc-go", false, "has no effect; accepted for command lines of release 0.2")
+	_ = fs.MarkHidden("grpc-go")
 }
 
 // withExitCode adds exitPermanent to errors that a restart of the node cannot fix, and the next step if the store is corrupt.
@@ -228,7 +228,7 @@ func (f *startFlags) config(e env) (node.Config, error) {
 		StoreDir: f.store, Name: f.name, Listen: f.listen, Advertise: f.advertise, Join: f.join, BootstrapExpect: f.expect,
 		ReplaceLost: f.replaceLost, ListenKeyspace: f.listenKeyspace, SplitBytes: f.splitBytes, SplitQPS: f.splitQPS, QuotaBytes: max(f.quota, 0),
 		WatchProgressInterval: f.watchProgress, SupportInterval: f.supportInterval, SupportDuration: f.supportDuration, Retention: keep,
-		Locality: locality, Attributes: f.attributes, Shards: agents, Receivers: files, UnsafeTesting: f.unsafeTesting, GRPCGo: f.grpcGo, Version: version, Logger: logger,
+		Locality: locality, Attributes: f.attributes, Shards: agents, Receivers: files, UnsafeTesting: f.unsafeTesting, Version: version, Logger: logger,
 	}
 	cfg.Tracing = tracing.FromEnvironment(e.getenv, f.otlpEndpoint)
 	cfg.Security = f.security

@@ -35,7 +35,6 @@ var layers = []struct {
 	{layer: 4, packages: []string{"node/systable"}},
 	{layer: 4, packages: []string{"node/events"}},
 	{layer: 4, packages: []string{"node/pki"}},
-	{layer: 4, packages: []string{"node/front"}, sees: []string{}},
 	{layer: 4, packages: []string{"node/rest"}, sees: []string{"api"}},
 	{layer: 5, packages: []string{"node/router"}},
 	{layer: 5, packages: []string{"shard/shardtest"}, sees: []string{"shard", "internal", "examples/shardkv"}},

@@ -45,16 +45,8 @@ type call struct {
 	rng  base.RangeID
 	sent bool // guarded by requestStream.mu
 	done chan answer
-	wake func() // called when done has the answer; may be nil
 
 	unanswered bool // sent, and ended without a response; set by finish
-}
-
-func (c *call) answer(a answer) {
-	c.done <- a
-	if c.wake != nil {
-		c.wake()
-	}
 }
 
 type answer struct {
@@ -105,7 +97,7 @@ func (s *requestStream) exchange(ctx context.Context, id base.RangeID, kind rang
 	if t, ok := ctx.Deadline(); ok {
 		timeout = max(0, time.Until(t))
 	}
-	c, err := s.start(&rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body, Traceparent: span.Parent()}, timeout, nil)
+	c, err := s.start(&rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body, Traceparent: span.Parent()}, timeout)
 	if err != nil {
 		return false, err
 	}
@@ -113,8 +105,8 @@ func (s *requestStream) exchange(ctx context.Context, id base.RangeID, kind rang
 	return c.unanswered, err
 }
 
-// start is the first half of call. After an error, nothing was sent.
-func (s *requestStream) start(req *rangepb.Request, timeout time.Duration, wake func()) (*call, error) {
+// start sends a request. After an error, nothing was sent.
+func (s *requestStream) start(req *rangepb.Request, timeout time.Duration) (*call, error) {
 	id := base.RangeID(req.RangeId)
 	if s.to == s.r.cfg.Node {
 		return nil, &base.NotLeader{Range: id} // the descriptor lists no other node, and this one has no replica
@@ -126,12 +118,12 @@ func (s *requestStream) start(req *rangepb.Request, timeout time.Duration, wake 
 		s.r.ping(s.to)
 		return nil, &base.NotLeader{Range: id}
 	}
-	c := &call{rng: id, kind: req.Kind, done: make(chan answer, 1), wake: wake}
+	c := &call{rng: id, kind: req.Kind, done: make(chan answer, 1)}
 	req.TimeoutMicros = uint64(timeout.Microseconds())
 	return c, s.send(c, req)
 }
 
-// finish is the second half of call. It does not block if c has its answer.
+// finish waits for the response to c, and decodes it into out.
 func (s *requestStream) finish(ctx context.Context, c *call, out proto.Message) error {
 	a, id := s.await(ctx, c), c.rng
 	if a.resp == nil {
@@ -164,9 +156,6 @@ func (s *requestStream) post(id base.RangeID, kind rangepb.RequestKind, body []b
 
 // await waits for the response, and pings the node meanwhile.
 func (s *requestStream) await(ctx context.Context, c *call) answer {
-	if len(c.done) > 0 {
-		return <-c.done
-	}
 	tick := time.NewTicker(pingInterval)
 	defer tick.Stop()
 	for {
@@ -346,7 +335,7 @@ func (s *requestStream) receive(stream transport.Stream, accepted func()) ending
 		s.r.answered(s.to)
 		for _, resp := range f.Responses {
 			if c := s.answered(resp.Id); c != nil {
-				c.answer(answer{resp: resp})
+				c.done <- answer{resp: resp}
 			}
 		}
 		if f.Closing {
@@ -376,9 +365,9 @@ func (s *requestStream) end(how ending) {
 	s.mu.Unlock()
 	for _, c := range calls {
 		if !c.sent || how.stopped && c.id > how.last {
-			c.answer(answer{err: &base.NotLeader{Range: c.rng}})
+			c.done <- answer{err: &base.NotLeader{Range: c.rng}}
 		} else {
-			c.answer(answer{err: &base.Ambiguous{Cause: fmt.Errorf("%s: %w", s.to, how.cause)}})
+			c.done <- answer{err: &base.Ambiguous{Cause: fmt.Errorf("%s: %w", s.to, how.cause)}}
 		}
 	}
 }

@@ -167,30 +167,9 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 	if err != nil {
 		return nil, err
 	}
-	return r.write(ctx, newRequest(ks, key), cmd, data)
-}
-
-// encode completes a command, and returns it as it enters the log.
-func (r *Router) encode(cmd *kvpb.Command) ([]byte, error) {
-	if cmd.Body == nil {
-		return nil, refusedCommand(errors.New("it is empty")) // in the log, it would stop every replica
-	}
-	if cmd.NowMicros == 0 {
-		cmd.NowMicros = r.SinceCreation()
-	}
-	cmd.DeleteBytes = apply.DeleteBytes
-	data, err := proto.Marshal(cmd)
-	if len(data) > maxCommandBytes {
-		return nil, rpctypes.ErrGRPCRequestTooLarge
-	}
-	return data, err
-}
-
-// write tries an encoded command until it succeeds or cannot be repeated.
-func (r *Router) write(ctx context.Context, q *request, cmd *kvpb.Command, data []byte) (proto.Message, error) {
 	ctx, span := tracing.Start(ctx, "router.write")
 	defer span.End(nil)
-	for {
+	for q := newRequest(ks, key); ; {
 		to, err := r.next(ctx, q) // finds the range, or waits for a leader after a failure
 		// This precedes the check of err, which may be a range's refusal of a command that needs several ranges.
 		if r.exceeds(cmd, to.desc) || txn.Supports(cmd) && r.needsCoordinator(ctx, q.Keyspace, err) {
@@ -211,6 +190,22 @@ func (r *Router) write(ctx context.Context, q *request, cmd *kvpb.Command, data 
 		}
 		q.err = err // decides whether, when and where next tries again; an ambiguous write ends
 	}
+}
+
+// encode completes a command, and returns it as it enters the log.
+func (r *Router) encode(cmd *kvpb.Command) ([]byte, error) {
+	if cmd.Body == nil {
+		return nil, refusedCommand(errors.New("it is empty")) // in the log, it would stop every replica
+	}
+	if cmd.NowMicros == 0 {
+		cmd.NowMicros = r.SinceCreation()
+	}
+	cmd.DeleteBytes = apply.DeleteBytes
+	data, err := proto.Marshal(cmd)
+	if len(data) > maxCommandBytes {
+		return nil, rpctypes.ErrGRPCRequestTooLarge
+	}
+	return data, err
 }
 
 // Range reads keys of one range, or a consistent snapshot of several ranges (multirange.go).

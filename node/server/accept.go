@@ -122,11 +122,6 @@ func (d doorway) ServerHandshake(handed net.Conn) (net.Conn, credentials.AuthInf
 // Clone implements credentials.TransportCredentials.
 func (d doorway) Clone() credentials.TransportCredentials { return d }
 
-// connContext is http.Server.ConnContext.
-func (d doorway) connContext(ctx context.Context, handed net.Conn) context.Context {
-	return caller.NewContext(ctx, d.take(handed).caller)
-}
-
 // security returns the kind of connections that the node accepts.
 func (c *services) security() clusterpb.Security {
 	if c.Acceptor == nil {

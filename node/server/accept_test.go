@@ -91,7 +91,7 @@ func FuzzAnonymous(f *testing.F) {
 		f.Fatal(err)
 	}
 	l := listen(f)
-	go func() { _ = s.front.Serve(l) }()
+	go func() { _ = s.Server.Serve(l) }()
 	go func() { _ = s.Server.Serve(s.web.inner) }()
 	f.Cleanup(s.Stop)
 

@@ -155,7 +155,7 @@ func (s *Server) answer(ctx context.Context, req any, info *grpc.UnaryServerInfo
 		}
 		defer s.calls.end()
 	}
-	pass, err := s.authorize(ctx, new(auth.Call), info.FullMethod, req, nil)
+	pass, err := s.authorize(ctx, info.FullMethod, req)
 	if err != nil {
 		return nil, notAdmitted(ctx, info.FullMethod, err)
 	}
@@ -167,42 +167,34 @@ func (s *Server) answer(ctx context.Context, req any, info *grpc.UnaryServerInfo
 	return resp, err
 }
 
-// handle runs the handler of an admitted call.
+// handle runs the handler of an admitted call, and limits its time. A client request takes at most
+// Config.RequestTimeout, whatever its deadline: a client that would wait longer is better served by another node. One
+// that may visit many ranges takes until the client's deadline, if there is one.
 func (s *Server) handle(ctx context.Context, pass *auth.Pass, handler grpc.UnaryHandler) (any, error) {
-	if clientRequest(pass.Method.Name) {
-		if err := s.checkLeader(ctx, pass.Request); err != nil {
+	method, req := pass.Method.Name, pass.Request
+	if clientRequest(method) {
+		if err := s.checkLeader(ctx, req); err != nil {
 			return nil, err
 		}
 	}
-	return s.limit(ctx, pass, time.Now(), handler)
-}
-
-// limit runs a handler, and limits the time since its call began. A client request takes at most Config.RequestTimeout, whatever its deadline: a
-// client that would wait longer is better served by another node. One that may visit many ranges takes until the client's deadline, if there is one.
-func (s *Server) limit(ctx context.Context, pass *auth.Pass, began time.Time, handler grpc.UnaryHandler) (any, error) {
-	method, req := pass.Method.Name, pass.Request
 	if waitsForClients(method) {
 		var release func()
 		ctx, release = s.guard(pass.Last(ctx), req)
 		defer release()
 	} else if _, limited := ctx.Deadline(); clientRequest(method) && !unbounded(method) && !(limited && manyRanges(method)) {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithDeadlineCause(ctx, began.Add(s.services.RequestTimeout), errServerTimeout)
+		ctx, cancel = context.WithTimeoutCause(ctx, s.services.RequestTimeout, errServerTimeout)
 		defer cancel()
 	}
 	resp, err := handler(ctx, req)
-	if err := s.release(ctx, pass, resp, err); err != nil {
+	s.services.setRouteTrailer(ctx, req)
+	if err == nil {
+		err = pass.Release(ctx, resp)
+	}
+	if err != nil {
 		return nil, timedOut(ctx, err)
 	}
 	return resp, nil
-}
-
-// release adds the route to the outcome of a handler, and checks that the caller may see the response.
-func (s *Server) release(ctx context.Context, pass *auth.Pass, resp any, err error) error {
-	if s.services.setRouteTrailer(ctx, pass.Request); err != nil {
-		return err
-	}
-	return pass.Release(ctx, resp)
 }
 
 // timedOut returns errServerTimeout if that caused err. Ambiguous errors stay ambiguous.
@@ -223,7 +215,7 @@ func (s *Server) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerIn
 }
 
 func (s *Server) answerStream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) (err error) {
-	pass, err := s.authorize(ss.Context(), new(auth.Call), info.FullMethod, nil, nil)
+	pass, err := s.authorize(ss.Context(), info.FullMethod, nil)
 	if err != nil {
 		return notAdmitted(ss.Context(), info.FullMethod, err)
 	}

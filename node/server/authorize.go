@@ -9,9 +9,11 @@ import (
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -24,7 +26,7 @@ import (
 
 // This file puts the node's auth.Guard in front of every call, every message of a stream, and every HTTP request.
 
-// declareMethods returns the permissions of all registered methods, or an error if one has none. It limits the requests of the public ones.
+// declareMethods returns the permissions of all registered methods, or an error if one has none.
 func (s *Server) declareMethods() (map[string]*auth.Method, error) {
 	methods := make(map[string]*auth.Method)
 	var errs []error
@@ -33,30 +35,34 @@ func (s *Server) declareMethods() (map[string]*auth.Method, error) {
 			name := "/" + service + "/" + m.Name
 			declared, err := auth.Declared(name)
 			methods[name], errs = declared, append(errs, err)
-			if err == nil && declared.Needs == auth.Public {
-				s.front.LimitRequests(name, auth.PublicRequestBytes)
-			}
 		}
 	}
 	return methods, errors.Join(errs...)
 }
 
 // receive runs before gRPC reads the request of a call. The calls of the HTTP handler were counted as HTTP requests.
-func (s *Server) receive(ctx context.Context, fullMethod string) error {
+func (s *Server) receive(ctx context.Context, info *tap.Info) (context.Context, error) {
 	who := callerOf(ctx)
 	if who.Kind == caller.Node || isGateway(ctx) {
-		return nil
+		return ctx, nil
 	}
 	methods, _ := s.methods() // Serve has checked the error
-	method := methods[fullMethod]
+	method := methods[info.FullMethodName]
 	if method == nil {
-		return nil // gRPC refuses it without reading
+		return ctx, nil // gRPC refuses it without reading
+	}
+	fields := 0
+	for _, values := range info.Header {
+		fields += len(values)
+	}
+	if fields > headerFieldsMax {
+		return ctx, status.Error(codes.InvalidArgument, errManyHeaders.Error())
 	}
 	done, err := s.services.Guard.Receive(&auth.Call{Method: method, Caller: who, Token: tokenOf(ctx)})
 	if done != nil {
 		context.AfterFunc(ctx, done)
 	}
-	return notAdmitted(ctx, method.Name, err)
+	return ctx, notAdmitted(ctx, method.Name, err)
 }
 
 // screen describes a call, and refuses it if its kind of caller can never be permitted.
@@ -75,31 +81,21 @@ func (s *Server) screen(ctx context.Context, method string, req any) (auth.Call,
 	return c, s.services.Guard.Screen(&c)
 }
 
-// authorize admits a call, and describes it in c. The pass's End must be called. For a direct call, it returns errMustWait instead of waiting.
-func (s *Server) authorize(ctx context.Context, c *auth.Call, method string, req any, direct *directMethod) (_ *auth.Pass, err error) {
-	if *c, err = s.screen(ctx, method, req); err != nil {
-		return nil, err
-	}
-	if direct == nil {
-		err = s.awaitReady(ctx, c)
-	} else if c.Keyspaces = direct; s.awaitReady(direct.cancelled, c) != nil {
-		err = errMustWait
-	}
+// authorize admits a call, once the node may answer it and knows the users. The pass's End must be called.
+func (s *Server) authorize(ctx context.Context, method string, req any) (*auth.Pass, error) {
+	c, err := s.screen(ctx, method, req)
 	if err != nil {
 		return nil, err
 	}
-	return s.services.Guard.Admit(ctx, *c)
-}
-
-// awaitReady returns nil when the node may answer a call, and knows the users.
-func (s *Server) awaitReady(ctx context.Context, c *auth.Call) error {
-	if err := s.awaitService(ctx, c.Method.Name); err != nil {
-		return err
+	if err := s.awaitService(ctx, method); err != nil {
+		return nil, err
 	}
 	if n := s.services.node(); n != nil {
-		return n.Users.Await(ctx, c)
+		if err := n.Users.Await(ctx, &c); err != nil {
+			return nil, err
+		}
 	}
-	return nil
+	return s.services.Guard.Admit(ctx, c)
 }
 
 type passKey struct{}

@@ -24,14 +24,34 @@ func TestServerRefusesUndeclaredMethod(t *testing.T) {
 	}
 }
 
-// A large request of a public method is refused by the transport, before it is buffered and decoded.
+// A large request of a public method is refused before it is buffered and decoded.
 func TestPublicRequestsAreNotBuffered(t *testing.T) {
 	health := healthpb.NewHealthClient(serveFake(t, newFakeNode()))
 	for _, opt := range []grpc.CallOption{grpc.EmptyCallOption{}, grpc.UseCompressor("gzip")} {
 		_, err := health.Check(t.Context(), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", auth.PublicRequestBytes)}, opt)
 		if status.Code(err) != codes.ResourceExhausted {
-			t.Errorf("with %T: got %v, want the error of the transport", opt, err)
+			t.Errorf("Check with %T: got %v, want ResourceExhausted", opt, err)
 		}
+		watch, err := health.Watch(t.Context(), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", 1<<20)}, opt)
+		if err == nil {
+			_, err = watch.Recv()
+		}
+		if status.Code(err) != codes.ResourceExhausted {
+			t.Errorf("Watch with %T: got %v, want ResourceExhausted", opt, err)
+		}
+		_, err = health.Check(t.Context(), &healthpb.HealthCheckRequest{Service: "x"}, opt)
+		if status.Code(err) != codes.NotFound {
+			t.Errorf("Check of an unknown service with %T: got %v, want NotFound", opt, err)
+		}
+	}
+
+	client := dialRaw(t, serveAnonymous(t))
+	id := client.call(healthpb.Health_Check_FullMethodName)
+	client.must(client.WriteData(id, false, []byte{0, 0, 0x10, 0, 0})) // declares 1 MiB, which never comes
+	for answered := false; !answered; {
+		frame, err := client.ReadFrame()
+		client.must(err)
+		answered = frame.Header().StreamID == id
 	}
 
 	s := newServer(t, newFakeNode(), Config{})

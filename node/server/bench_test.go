@@ -2,10 +2,8 @@ package server
 
 import (
 	"context"
-	"flag"
 	"sync"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -15,17 +13,14 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/membership"
-	"github.com/cairndb/cairn/node/router"
 )
-
-var grpcGo = flag.Bool("grpc-go", false, "run the benchmarks with Config.GRPCGo")
 
 // BenchmarkPut measures gRPC and this package: small puts of many clients over a few connections, to a node that responds at once.
 func BenchmarkPut(b *testing.B) {
 	const conns, clients = 8, 256
 	n := newFakeNode()
 	l := listen(b)
-	s, err := NewServer(Config{Bootstrap: n, GRPCGo: *grpcGo})
+	s, err := NewServer(Config{Bootstrap: n})
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -76,10 +71,6 @@ type instantRouter struct{ *fakeNode }
 
 func (instantRouter) Write(context.Context, base.KeyspaceID, []byte, *kvpb.Command) (proto.Message, error) {
 	return &pb.PutResponse{Header: &pb.ResponseHeader{Revision: fakeRevision}}, nil
-}
-
-func (r instantRouter) StartWrite(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, _ time.Duration, wake func()) router.Attempt {
-	return r.attempt(wake, func(ctx context.Context) (proto.Message, error) { return r.Write(ctx, ks, key, cmd) })
 }
 
 // BenchmarkCounts measures what counting adds to a call.

@@ -6,7 +6,6 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -73,21 +72,5 @@ func TestGzipSizeLimits(t *testing.T) {
 	}
 	if len(n.commands) != 0 {
 		t.Errorf("wrote %d commands, want none", len(n.commands))
-	}
-}
-
-// grpc-go has no limit for single methods, so it decodes the request first.
-func TestLargePublicRequestIsRefused(t *testing.T) {
-	conn := connect(t, newServer(t, newFakeNode(), Config{GRPCGo: true}), listen(t))
-	health, req := healthpb.NewHealthClient(conn), &healthpb.HealthCheckRequest{Service: strings.Repeat("x", 1<<20)}
-	if _, err := health.Check(t.Context(), req, grpc.UseCompressor("gzip")); status.Code(err) != codes.InvalidArgument {
-		t.Errorf("Check: got %v, want InvalidArgument", err)
-	}
-	watch, err := health.Watch(t.Context(), req, grpc.UseCompressor("gzip"))
-	if err == nil {
-		_, err = watch.Recv()
-	}
-	if status.Code(err) != codes.InvalidArgument {
-		t.Errorf("Watch: got %v, want InvalidArgument", err)
 	}
 }

@@ -68,10 +68,7 @@ func (c *calls) close() {
 func (s *Server) GracefulStop() {
 	done := make(chan struct{})
 	go func() {
-		var both sync.WaitGroup
-		both.Go(s.front.GracefulStop)
-		both.Go(s.Server.GracefulStop)
-		both.Wait()
+		s.Server.GracefulStop()
 		close(done)
 	}()
 	var web sync.WaitGroup
@@ -84,7 +81,7 @@ func (s *Server) GracefulStop() {
 	select {
 	case <-done:
 	case <-grace.C:
-		s.stopGRPC()
+		s.Server.Stop()
 		<-done
 	}
 	s.streams.Wait()
@@ -97,17 +94,9 @@ func (s *Server) Stop() {
 	s.calls.closed.Store(true)
 	s.endStreams()
 	s.stopHTTP(false)
-	s.stopGRPC()
+	s.Server.Stop()
 	s.streams.Wait()
 	s.endHTTP()
-}
-
-// stopGRPC stops both servers at the same time, because each waits for its handlers.
-func (s *Server) stopGRPC() {
-	var both sync.WaitGroup
-	both.Go(s.front.Stop)
-	both.Go(s.Server.Stop)
-	both.Wait()
 }
 
 func (s *Server) endStreams() { s.once.Do(func() { close(s.ending) }) }

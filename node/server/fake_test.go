@@ -56,7 +56,6 @@ type fakeNode struct {
 	write      func(context.Context) (proto.Message, error) // replaces response and err
 	hang       bool                                         // requests wait until their context ends
 	location   router.Location                              // of every key
-	attempts   atomic.Int64                                 // requests that were started without a goroutine
 	leaderless atomic.Bool                                  // no range has a leader
 	noLeader   func(base.KeyspaceID, []byte) bool           // reports whether the range of a key has no leader; nil: all have one
 
@@ -127,41 +126,6 @@ func (n *fakeNode) Write(ctx context.Context, _ base.KeyspaceID, key []byte, cmd
 		return n.write(ctx)
 	}
 	return n.response, n.wait(ctx)
-}
-
-func (n *fakeNode) StartWrite(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, _ time.Duration, wake func()) router.Attempt {
-	return n.attempt(wake, func(ctx context.Context) (proto.Message, error) { return n.Write(ctx, ks, key, cmd) })
-}
-
-func (n *fakeNode) StartRead(ks base.KeyspaceID, req proto.Message, _ time.Duration, wake func()) router.Attempt {
-	return n.attempt(wake, func(ctx context.Context) (proto.Message, error) {
-		if txn, ok := req.(*pb.TxnRequest); ok {
-			return n.ReadTxn(ctx, ks, txn)
-		}
-		return n.Range(ctx, ks, req.(*pb.RangeRequest))
-	})
-}
-
-// fakeAttempt succeeds at once, unless requests fail or may block.
-type fakeAttempt struct {
-	prompt bool
-	run    func(context.Context) (proto.Message, error)
-}
-
-func (n *fakeNode) attempt(wake func(), run func(context.Context) (proto.Message, error)) router.Attempt {
-	n.attempts.Add(1)
-	wake()
-	return fakeAttempt{n.err == nil && !n.hang && n.write == nil, run}
-}
-
-func (a fakeAttempt) Wait(ctx context.Context) (proto.Message, error) { return a.run(ctx) }
-
-func (a fakeAttempt) Poll() (proto.Message, bool) {
-	if !a.prompt {
-		return nil, false
-	}
-	resp, err := a.run(context.Background())
-	return resp, err == nil
 }
 
 // wait returns the error of a request.

@@ -30,7 +30,7 @@ func BenchmarkFanOut(b *testing.B) {
 				return benchStream{sent}
 			}
 			l := listen(b)
-			connect(b, newServer(b, n, Config{GRPCGo: *grpcGo}), l)
+			connect(b, newServer(b, n, Config{}), l)
 			var streams []watch.Sink
 			for range conns {
 				readAll(b, l.Addr().String())

@@ -58,7 +58,8 @@ func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) 
 			defer s.web.calls.end()
 			limited.ServeHTTP(w, r)
 		}),
-		ConnContext:       s.door.connContext,
+		ConnContext:       httpConnContext,
+		ConnState:         httpConnState,
 		ReadHeaderTimeout: httpHeaderTimeout,
 		IdleTimeout:       httpIdleTimeout,
 		MaxHeaderBytes:    httpHeaderBytes,
@@ -77,12 +78,8 @@ func (s *Server) Serve(l net.Listener) error {
 		return errors.Join(err, l.Close())
 	}
 	s.counts.registerMethods(s.Server)
-	serve := s.front.Serve
-	if s.services.GRPCGo {
-		serve = s.Server.Serve
-	}
 	if s.web.http == nil {
-		return serve(l)
+		return s.Server.Serve(l)
 	}
 	s.web.once.Do(func() {
 		if !s.web.calls.begin() {
@@ -96,11 +93,11 @@ func (s *Server) Serve(l net.Listener) error {
 	sp := newConnMux(l, s.door, firstBytesTimeout)
 	ended := make(chan error, 1)
 	go func() {
-		err := s.web.http.Serve(sp.http)
+		err := s.web.http.Serve(httpListener{sp.http, s.door})
 		_ = sp.grpc.Close() // if one server ends, so does the other
 		ended <- err
 	}()
-	err := serve(sp.grpc)
+	err := s.Server.Serve(sp.grpc)
 	_ = sp.grpc.Close()
 	errHTTP := <-ended
 	sp.wait()

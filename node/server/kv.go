@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/node/lease"
 )
 
-// kvService implements etcd's KV service on the keyspace of each request. Range, Put and Txn try the shortcut in direct.go first.
+// kvService implements etcd's KV service on the keyspace of each request.
 type kvService struct {
 	pb.UnimplementedKVServer
 	services *services
@@ -40,32 +40,24 @@ func (s *kvService) Range(ctx context.Context, req *pb.RangeRequest) (*pb.RangeR
 
 // Put writes a key.
 func (s *kvService) Put(ctx context.Context, req *pb.PutRequest) (*pb.PutResponse, error) {
-	cmd, err := s.services.putCommand(ctx, req)
+	if err := eval.CheckPut(req, s.services.evalLimits()); err != nil {
+		return nil, err
+	}
+	ks, err := s.services.keyspaceToWrite(ctx, true)
 	if err != nil {
-		return nil, err
-	}
-	ks := s.services.keyspace(ctx)
-	resp, err := write[*pb.PutResponse](ctx, s.services, ks, req.Key, cmd)
-	if err != nil {
-		return nil, err
-	}
-	resp.Header = s.services.fillHeader(ks, resp.Header)
-	return resp, nil
-}
-
-// putCommand checks a put, and returns its command.
-func (c *services) putCommand(ctx context.Context, req *pb.PutRequest) (*kvpb.Command, error) {
-	if err := eval.CheckPut(req, c.evalLimits()); err != nil {
-		return nil, err
-	}
-	if err := c.node().Maintenance.Admit(ctx, true); err != nil {
 		return nil, err
 	}
 	body, err := proto.Marshal(req)
 	if err != nil {
 		return nil, err
 	}
-	return &kvpb.Command{Body: &kvpb.Command_Put{Put: body}}, nil
+	cmd := &kvpb.Command{Body: &kvpb.Command_Put{Put: body}}
+	resp, err := write[*pb.PutResponse](ctx, s.services, ks, req.Key, cmd)
+	if err != nil {
+		return nil, err
+	}
+	resp.Header = s.services.fillHeader(ks, resp.Header)
+	return resp, nil
 }
 
 // DeleteRange deletes a key or a span.

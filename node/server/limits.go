@@ -10,7 +10,7 @@ const (
 	slowCallInterval = 10 * time.Second
 	// bundlePartBytes keeps the messages of a debug bundle far below gRPC's limit.
 	bundlePartBytes = 256 << 10
-	// serverBufferBytes is the size of a connection's read and write buffer in grpc-go. In BenchmarkPut of node/server, with 256 clients on 8 connections and two
+	// serverBufferBytes is the size of a connection's read and write buffer. In BenchmarkPut of node/server, with 256 clients on 8 connections and two
 	// cores, 128 KiB was 4 % faster than gRPC's 32 KiB. 64 KiB is a compromise with memory usage.
 	serverBufferBytes = 64 << 10
 	// serverStreams limits the concurrent streams of a connection. etcd has no limit.
@@ -40,6 +40,9 @@ const (
 	httpHeaderTimeout = 10 * time.Second
 	httpHeaderBytes   = 64 << 10
 	httpIdleTimeout   = 3 * time.Minute
+	// headerFieldsMax limits the fields of a header, each of which takes about 100 bytes even if it is empty. Apache
+	// and Envoy permit 100.
+	headerFieldsMax = 128
 	// scrapesInFlight limits concurrent scrapes of the metrics: two Prometheus servers, and some manual requests.
 	scrapesInFlight = 4
 	// MetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series, twice as many as all others of a node.

@@ -52,8 +52,6 @@ type Router interface {
 	Range(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error)
 	Page(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (resp *pb.RangeResponse, next []byte, err error)
 	ReadTxn(ctx context.Context, ks base.KeyspaceID, req *pb.TxnRequest) (*pb.TxnResponse, error)
-	StartWrite(ks base.KeyspaceID, key []byte, cmd *kvpb.Command, timeout time.Duration, wake func()) router.Attempt
-	StartRead(ks base.KeyspaceID, req proto.Message, timeout time.Duration, wake func()) router.Attempt
 	Compact(ctx context.Context, ks base.KeyspaceID, req *pb.CompactionRequest) (*pb.CompactionResponse, error)
 	Where(ks base.KeyspaceID, key []byte) router.Location
 	Term(base.KeyspaceID) uint64

@@ -1,7 +1,7 @@
 // Package server implements the gRPC services of a node, and serves HTTP: it decodes a request, calls a part of the node, and encodes the response. It holds
 // no cluster state. Handlers use the node through Parts, and errors.go converts all errors.
 //
-// A call passes admission.go and authorize.go, and then reaches its handler. For etcd's API, start at kv.go (direct.go is its fast path), watch.go,
+// A call passes admission.go and authorize.go, and then reaches its handler. For etcd's API, start at kv.go, watch.go,
 // lease.go and keepalive.go. Server.register lists the other services.
 package server
 
@@ -22,7 +22,6 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
-	"google.golang.org/grpc/tap"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -34,7 +33,6 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/node/auth"
-	"github.com/cairndb/cairn/node/front"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/ops"
 	"github.com/cairndb/cairn/node/tracing"
@@ -56,8 +54,6 @@ type Config struct {
 	Bound map[int]string
 	// Leaving reports whether the node is being decommissioned. Call Server.UpdateHealth when that changes. Default: never.
 	Leaving func() bool
-	// GRPCGo serves clients with grpc-go instead of package front, at more CPU per call.
-	GRPCGo bool
 
 	MaxRequestBytes int           // of a write
 	MaxTxnOps       int           // of a transaction
@@ -104,15 +100,14 @@ func (c *Config) Validate() error {
 // Server is a gRPC server with all services of a node, and optionally HTTP on the same listeners (http.go). Other services, such as the transport, can be
 // registered before Serve.
 type Server struct {
-	*grpc.Server               // serves the HTTP handler, and all connections if Config.GRPCGo is set
-	front        *front.Server // serves them otherwise
-	services     *services     // the Config, and the parts of the node
-	health       *health.Server
-	healthMu     sync.Mutex              // orders the updates of health
-	serving      atomic.Bool             // see SetServing
-	late         map[string]*lateService // by name
-	calls        *calls                  // active ones, which a stop drains
-	counts       counts
+	*grpc.Server
+	services *services // the Config, and the parts of the node
+	health   *health.Server
+	healthMu sync.Mutex              // orders the updates of health
+	serving  atomic.Bool             // see SetServing
+	late     map[string]*lateService // by name
+	calls    *calls                  // active ones, which a stop drains
+	counts   counts
 	// methods returns the permissions by full method name. It is first called by Serve, when all services are registered.
 	methods func() (map[string]*auth.Method, error)
 
@@ -144,16 +139,6 @@ func NewServer(cfg Config) (*Server, error) {
 	s.plans.New = func() any { return newPlan(&s.last) }
 	// A frame between nodes may be larger than a client's request. The handler limits the latter, so that the client gets etcd's error.
 	maxRecv := max(cfg.MaxRequestBytes, base.MaxFrameBytes) + transport.RequestOverheadBytes
-	codec := newCodec(&s.traffic)
-	var err error
-	s.front, err = front.NewServer(front.Config{
-		Credentials: s.door, Codec: codec, Screen: s.receive, Unary: s.unary, Stream: s.stream,
-		MaxMessageBytes: maxRecv, MaxHeaderBytes: httpHeaderBytes, MaxStreams: serverStreams, WindowBytes: base.ServerWindowBytes,
-		PingInterval: clientKeepAliveMin, KeepAlive: clientKeepAliveEvery, KeepAliveTimeout: clientKeepAliveWait, ConnectionAge: cfg.ConnectionAge,
-	})
-	if err != nil {
-		return nil, fmt.Errorf("server: %w", err)
-	}
 	s.Server = grpc.NewServer(
 		grpc.Creds(s.door),
 		grpc.MaxHeaderListSize(httpHeaderBytes),
@@ -166,10 +151,8 @@ func NewServer(cfg Config) (*Server, error) {
 		grpc.InitialConnWindowSize(base.ServerWindowBytes),
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: clientKeepAliveMin}),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: clientKeepAliveEvery, Timeout: clientKeepAliveWait, MaxConnectionAge: cfg.ConnectionAge}),
-		grpc.ForceServerCodecV2(codec),
-		grpc.InTapHandle(func(ctx context.Context, info *tap.Info) (context.Context, error) {
-			return ctx, s.receive(ctx, info.FullMethodName)
-		}),
+		grpc.ForceServerCodecV2(newCodec(&s.traffic)),
+		grpc.InTapHandle(s.receive),
 		grpc.UnaryInterceptor(s.unary),
 		grpc.StreamInterceptor(s.stream),
 	)
@@ -178,18 +161,8 @@ func NewServer(cfg Config) (*Server, error) {
 	return s, nil
 }
 
-// RegisterService implements grpc.ServiceRegistrar.
-func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
-	s.Server.RegisterService(desc, impl)
-	s.front.RegisterService(desc, impl)
-}
-
 func (s *Server) register() {
-	kv := &kvService{services: s.services}
-	pb.RegisterKVServer(s, kv)
-	registerDirect(s, pb.KV_Range_FullMethodName, func() *pb.RangeRequest { return &pb.RangeRequest{} }, kv.Range)
-	registerDirect(s, pb.KV_Put_FullMethodName, func() *pb.PutRequest { return &pb.PutRequest{} }, kv.Put)
-	registerDirect(s, pb.KV_Txn_FullMethodName, func() *pb.TxnRequest { return &pb.TxnRequest{} }, kv.Txn)
+	pb.RegisterKVServer(s, &kvService{services: s.services})
 	pb.RegisterClusterServer(s, &memberService{services: s.services})
 	pb.RegisterMaintenanceServer(s, &maintenanceService{services: s.services, streams: &s.streams})
 	pb.RegisterWatchServer(s, &watchService{s: s})

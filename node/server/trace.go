@@ -13,7 +13,9 @@ import (
 	"github.com/cairndb/cairn/node/tracing"
 )
 
-// isTraced reports whether a unary call gets a span: if it has a trace header, or if traceDue.
+// isTraced reports whether a unary call gets a span. Few clients send a trace header, so one call of each method is
+// traced every second without one. That excludes health checks and the methods of nodes: they are called all the time,
+// and would outnumber the rest.
 func (s *Server) isTraced(ctx context.Context, method string) bool {
 	if s.services.Tracer == nil {
 		return false
@@ -21,18 +23,9 @@ func (s *Server) isTraced(ctx context.Context, method string) bool {
 	if firstHeader(ctx, tracing.ParentHeader) != "" {
 		return true
 	}
-	now := time.Now().Unix()
-	return s.traceDue(method) && s.counts.methods[method].tracedAt.Swap(now) != now
-}
-
-// traceDue reports whether the next call of a method is traced even without a header, which few clients send. One is in each second, except for health
-// checks and the methods of nodes: they are called all the time, and would outnumber the rest.
-func (s *Server) traceDue(method string) bool {
-	if s.services.Tracer == nil {
-		return false
-	}
 	methods, _ := s.methods() // Serve has checked the error
-	return methods[method].Needs&(auth.Node|auth.Public) == 0 && s.counts.methods[method].tracedAt.Load() != time.Now().Unix()
+	now, last := time.Now().Unix(), &s.counts.methods[method].tracedAt
+	return methods[method].Needs&(auth.Node|auth.Public) == 0 && last.Load() != now && last.Swap(now) != now
 }
 
 // answerTraced answers a call within a span, which becomes an exemplar of the method's latency.

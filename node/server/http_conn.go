@@ -1,0 +1,84 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/http"
+
+	"github.com/cairndb/cairn/internal/caller"
+)
+
+var errManyHeaders = fmt.Errorf("a request may have at most %d header fields", headerFieldsMax)
+
+// httpListener gives the HTTP server its connections as *httpConn.
+type httpListener struct {
+	net.Listener
+	door doorway
+}
+
+// httpConn is a connection of the HTTP server. It limits the number of fields in a header: net/http limits only their
+// size on the wire, and stores them all before a handler could object.
+type httpConn struct {
+	net.Conn
+	*accepted
+
+	// The server uses these fields from one goroutine at a time.
+	inHeader bool
+	lines    int  // of the header so far, including the request line
+	line     int  // bytes of the current line
+	last     byte // of the current line
+}
+
+// Accept implements net.Listener.
+func (l httpListener) Accept() (net.Conn, error) {
+	c, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return &httpConn{Conn: c, accepted: l.door.take(c)}, nil
+}
+
+// httpConnContext is http.Server.ConnContext.
+func httpConnContext(ctx context.Context, c net.Conn) context.Context {
+	return caller.NewContext(ctx, c.(*httpConn).caller)
+}
+
+// httpConnState is http.Server.ConnState.
+func httpConnState(conn net.Conn, state http.ConnState) {
+	switch c := conn.(*httpConn); state {
+	case http.StateNew, http.StateIdle:
+		c.inHeader, c.lines, c.line = true, 0, 0
+	case http.StateActive:
+		c.inHeader = false
+	}
+}
+
+// Read implements net.Conn.
+func (c *httpConn) Read(p []byte) (int, error) {
+	if c.lines > 1+headerFieldsMax {
+		return 0, errManyHeaders
+	}
+	n, err := c.Conn.Read(p)
+	for i := 0; i < n && c.inHeader; i++ {
+		switch {
+		case p[i] != '\n':
+			c.line, c.last = c.line+1, p[i]
+		case c.line == 0 || c.line == 1 && c.last == '\r':
+			c.inHeader, c.line = c.lines == 0, 0 // an empty line may precede the request
+		default:
+			if c.lines, c.line = c.lines+1, 0; c.lines > 1+headerFieldsMax {
+				return i, errManyHeaders
+			}
+		}
+	}
+	return n, err
+}
+
+// CloseWrite lets the server send an error before it closes a connection with unread data, which resets it.
+func (c *httpConn) CloseWrite() error {
+	if half, ok := c.Conn.(interface{ CloseWrite() error }); ok {
+		return half.CloseWrite()
+	}
+	return nil
+}
