@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/shard/agent"
 )
 
@@ -66,7 +67,7 @@ func run(ctx context.Context, cfg postgres.Config) (err error) {
 	}
 	for l, handler := range map[net.Listener]http.Handler{public: a.Handler(), private: controlHandler(a)} {
 		s := &http.Server{Handler: handler, ReadHeaderTimeout: headerTimeout}
-		go func() { _ = s.Serve(l) }() // returns when the server is closed
+		go func() { _ = s.Serve(openfiles.Listener(l, log)) }() // returns when the server is closed
 		defer s.Close()
 	}
 	log.Info("agent started", "version", version, "group", cfg.Group, "listen", cfg.Listen, "http", cfg.HTTP, "bin_dir", cfg.BinDir)

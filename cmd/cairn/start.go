@@ -17,6 +17,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/meta/config"
 	"github.com/cairndb/cairn/meta/retention"
 	"github.com/cairndb/cairn/meta/watchhub"
@@ -390,6 +391,7 @@ func servePprof(address string) (stop func(), err error) {
 	mux.HandleFunc("/debug/pprof/symbol", pprof.Symbol)
 	mux.HandleFunc("/debug/pprof/trace", pprof.Trace)
 	s := &http.Server{Handler: mux, ReadHeaderTimeout: 5 * time.Second}
+	l = openfiles.Listener(l, slog.New(slog.DiscardHandler))
 	go func() { _ = s.Serve(l) }() // returns when the listener is closed
 	return func() { _ = s.Close() }, nil
 }

@@ -18,6 +18,7 @@ var layers = []struct {
 	{layer: 0, packages: []string{"api"}},
 	{layer: 0, packages: []string{"internal/freeport", "internal/histogram", "internal/invariants", "internal/tidy"}},
 	{layer: 0, packages: []string{"internal/base"}},
+	{layer: 0, packages: []string{"internal/openfiles"}},
 	{layer: 1, packages: []string{"internal/caller"}},
 	{layer: 1, packages: []string{"kv", "raftgroup", "transport", "allocator"}},
 	{layer: 1, packages: []string{"shard"}, sees: []string{"api"}},

@@ -13,6 +13,8 @@ import (
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/bloom"
 	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/cairndb/cairn/internal/openfiles"
 )
 
 // PebbleConfig configures a Pebble engine.
@@ -184,6 +186,7 @@ func (p *Pebble) options() *pebble.Options {
 		FS:                      &logFS{FS: p.cfg.FS, syncs: &p.syncs, running: p.life.running, stop: p.stop},
 		Comparer:                comparer,
 		Cache:                   p.cache,
+		MaxOpenFiles:            min(openTablesMax, openfiles.Limit()/openfiles.StoreShare),
 		MemTableSize:            memtableBytes,
 		FormatMajorVersion:      storeFormat,
 		BlockPropertyCollectors: []func() pebble.BlockPropertyCollector{newRevisionCollector},

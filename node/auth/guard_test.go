@@ -314,3 +314,24 @@ func TestPublicCallsAreCounted(t *testing.T) {
 		}
 	}
 }
+
+func TestClientsWithoutTLSHaveDefaultLimits(t *testing.T) {
+	g, c := guardWith(), callOf("", nil)
+	c.Caller.Kind = caller.Insecure
+	var stream *Pass
+	for range DefaultStreams {
+		var err error
+		stream, err = g.Admit(t.Context(), c)
+		must(t, err)
+	}
+	if err := try(g, c); !isThrottled(err) {
+		t.Errorf("stream above the limit: got %v, want it throttled", err)
+	}
+	if _, err := stream.AddWatch(DefaultWatches * watchKeyBytes); !isThrottled(err) {
+		t.Errorf("watch above the limit: got %v, want it throttled", err)
+	}
+	c.Method = &Method{Needs: Node}
+	if err := try(g, c); err != nil {
+		t.Errorf("call of another node: got %v, want no error", err)
+	}
+}

@@ -70,12 +70,21 @@ func (p *Pass) limits(of int) limits {
 	d := p.now.Load()
 	var set *accesspb.Limits
 	var defaults limits
+	if of == ofTheUser || p.unnamed() {
+		defaults = limits{streams: DefaultStreams, watches: DefaultWatches}
+	}
 	if of == ofTheKeyspace {
 		set = d.rules.record(p.Keyspace).GetLimits()
-	} else if defaults = (limits{streams: DefaultStreams, watches: DefaultWatches}); d.user != nil {
+	} else if d.user != nil {
 		set = d.user.Limits
 	}
 	return limits{set.GetRequestsPerSecond(), set.GetBytesPerSecond(), cmp.Or(set.GetStreams(), defaults.streams), cmp.Or(set.GetWatches(), defaults.watches)}
+}
+
+// unnamed reports whether the caller is a client without TLS or a login. Together, those of a keyspace have the default
+// limits of one user.
+func (p *Pass) unnamed() bool {
+	return p.Caller.Kind == caller.Insecure && p.Method.Etcd && p.first.user == nil
 }
 
 // startMeters counts the call. Nodes and admins have no limits, so that the cluster keeps running and can be repaired.
@@ -93,7 +102,7 @@ func (p *Pass) startMeters() error {
 			return err
 		}
 	}
-	if d.rules.record(p.Keyspace).GetLimits() == nil {
+	if d.rules.record(p.Keyspace).GetLimits() == nil && !p.unnamed() {
 		return nil
 	}
 	return p.startMeter(ofTheKeyspace, "")

@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"sync"
 	"time"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/caller"
+	"github.com/cairndb/cairn/internal/openfiles"
 )
 
 // This file finds out who is at the other end of a connection, and passes that to the gRPC and HTTP servers.
@@ -29,21 +31,28 @@ type Acceptor interface {
 
 // accepted is a connection whose caller is known. It implements credentials.AuthInfo.
 type accepted struct {
-	conn   net.Conn // for reading and writing
-	caller caller.Caller
+	net.Conn // for reading and writing
+	caller   caller.Caller
+	slot     *openfiles.Slot // nil within the process
+}
+
+// Close implements net.Conn.
+func (a *accepted) Close() error {
+	defer a.slot.Release()
+	return a.Conn.Close()
 }
 
 // AuthType implements credentials.AuthInfo.
 func (*accepted) AuthType() string { return "cairn" }
 
-// callerOf returns the caller of a gRPC request.
-func callerOf(ctx context.Context) caller.Caller {
+// connOf returns the connection of a gRPC request.
+func connOf(ctx context.Context) *accepted {
 	if p, ok := peer.FromContext(ctx); ok {
 		if a, ok := p.AuthInfo.(*accepted); ok {
-			return a.caller
+			return a
 		}
 	}
-	return caller.Caller{}
+	return &accepted{}
 }
 
 // doorway holds accepted connections until their server takes them. It implements the server side of credentials.TransportCredentials, so that gRPC
@@ -52,13 +61,20 @@ type doorway struct {
 	credentials.TransportCredentials
 	acceptor Acceptor // nil: all connections are plain
 	waiting  *sync.Map
+	slots    *openfiles.Table // of all listeners
 }
 
-func newDoorway(a Acceptor) doorway { return doorway{insecure.NewCredentials(), a, new(sync.Map)} }
+func newDoorway(a Acceptor, logger *slog.Logger) doorway {
+	files := openfiles.Limit()
+	slots := openfiles.NewTable(files/openfiles.ClientsShare, files/openfiles.SpareShare, logger)
+	return doorway{insecure.NewCredentials(), a, new(sync.Map), slots}
+}
 
 // accept verifies the caller of a connection that starts with the given protocol. It returns what to hand to a server, and the protocol for choosing that.
-func (d doorway) accept(ctx context.Context, raw net.Conn, first protocol) (handed net.Conn, _ protocol, err error) {
-	a := &accepted{raw, caller.Caller{Kind: caller.Insecure, Address: raw.RemoteAddr().String()}}
+func (d doorway) accept(
+	ctx context.Context, raw net.Conn, slot *openfiles.Slot, first protocol,
+) (handed net.Conn, _ protocol, err error) {
+	a := &accepted{Conn: raw, caller: caller.Caller{Kind: caller.Insecure, Address: raw.RemoteAddr().String()}, slot: slot}
 	handed = raw
 	_, local := raw.(*net.UnixConn)
 	switch {
@@ -70,7 +86,10 @@ func (d doorway) accept(ctx context.Context, raw net.Conn, first protocol) (hand
 		if conn, a.caller, err = d.acceptor.AcceptTLS(ctx, raw); err != nil {
 			return nil, first, err
 		}
-		a.conn, first = conn, protocolGRPC
+		a.Conn, first = conn, protocolGRPC
+		if a.caller.Kind == caller.Node {
+			slot.Release()
+		}
 		if p := conn.ConnectionState().NegotiatedProtocol; p == "" || p == "http/1.1" {
 			handed, first = conn, protocolHTTP
 		}
@@ -108,15 +127,15 @@ func (d doorway) take(handed net.Conn) *accepted {
 		return a.(*accepted)
 	}
 	if d.acceptor == nil {
-		return &accepted{handed, caller.Caller{Kind: caller.Insecure, Address: handed.RemoteAddr().String()}}
+		return &accepted{Conn: handed, caller: caller.Caller{Kind: caller.Insecure, Address: handed.RemoteAddr().String()}}
 	}
-	return &accepted{conn: handed} // the gateway's connection within the process
+	return &accepted{Conn: handed} // the gateway's connection within the process
 }
 
 // ServerHandshake implements credentials.TransportCredentials.
 func (d doorway) ServerHandshake(handed net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	a := d.take(handed)
-	return a.conn, a, nil
+	return a, a, nil
 }
 
 // Clone implements credentials.TransportCredentials.

@@ -42,8 +42,8 @@ func (s *Server) declareMethods() (map[string]*auth.Method, error) {
 
 // receive runs before gRPC reads the request of a call. The calls of the HTTP handler were counted as HTTP requests.
 func (s *Server) receive(ctx context.Context, info *tap.Info) (context.Context, error) {
-	who := callerOf(ctx)
-	if who.Kind == caller.Node || isGateway(ctx) {
+	conn := connOf(ctx)
+	if conn.caller.Kind == caller.Node || isGateway(ctx) {
 		return ctx, nil
 	}
 	methods, _ := s.methods() // Serve has checked the error
@@ -58,11 +58,25 @@ func (s *Server) receive(ctx context.Context, info *tap.Info) (context.Context, 
 	if fields > headerFieldsMax {
 		return ctx, status.Error(codes.InvalidArgument, errManyHeaders.Error())
 	}
-	done, err := s.services.Guard.Receive(&auth.Call{Method: method, Caller: who, Token: tokenOf(ctx)})
+	done, err := s.services.Guard.Receive(&auth.Call{Method: method, Caller: conn.caller, Token: tokenOf(ctx)})
 	if done != nil {
 		context.AfterFunc(ctx, done)
 	}
+	if err == nil {
+		conn.use(method.Needs)
+	}
 	return ctx, notAdmitted(ctx, method.Name, err)
+}
+
+// use records a request on the connection, for the limit of connections. Without TLS, a node is known only by the
+// methods that it calls. An anonymous request is no reason to keep a connection.
+func (a *accepted) use(needs auth.Permissions) {
+	switch {
+	case a.caller.Kind == caller.Insecure && needs&^(auth.Node|auth.Joiner) == 0:
+		a.slot.Release()
+	case needs != auth.Public || a.caller.Kind != caller.Anonymous:
+		a.slot.Use()
+	}
 }
 
 // screen describes a call, and refuses it if its kind of caller can never be permitted.
@@ -233,7 +247,7 @@ func forwardingCaller() []grpc.DialOption {
 // callerBehind returns the caller of a call's connection, or that of the HTTP request for which it is made.
 func callerBehind(ctx context.Context) caller.Caller {
 	if !isGateway(ctx) {
-		return callerOf(ctx)
+		return connOf(ctx).caller
 	}
 	var c caller.Caller // allocated, so not before
 	if raw := metadata.ValueFromIncomingContext(ctx, gatewayCallerHeader); len(raw) != 1 || json.Unmarshal([]byte(raw[0]), &c) != nil {
@@ -278,6 +292,7 @@ func (s *Server) authorizeHTTP(route string, needs auth.Permissions, next http.H
 			writeJSON(w, map[string]any{"code": st.Code(), "message": st.Message()}) // as the gateway does
 			return
 		}
+		httpConnOf(r.Context()).use(needs)
 		next.ServeHTTP(w, r)
 	})
 }

@@ -10,12 +10,14 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cairndb/cairn/internal/openfiles"
 )
 
 // connMux distributes the connections of a listener to two servers by the first bytes from the client: gRPC begins with HTTP/2's preface,
 // "PRI * HTTP/2.0", and HTTP/1 with a method. For TLS, the handshake decides (accept.go).
 // It peeks at the bytes in the socket buffer, so each server gets the accepted connection itself and not a
-// wrapper: gRPC's data path does not change, and gRPC can set TCP_USER_TIMEOUT on the socket. Anything unknown goes to gRPC, which rejects it, as it
+// wrapper: gRPC can then set TCP_USER_TIMEOUT on the socket. Anything unknown goes to gRPC, which rejects it, as it
 // does HTTP/2 clients without gRPC; etcd does the same.
 type connMux struct {
 	root       net.Listener
@@ -94,7 +96,13 @@ func (s *connMux) accept() {
 		switch {
 		case err == nil:
 			pause = 0
-			s.wg.Go(func() { s.decide(c) })
+			slot := s.door.slots.Add(c)
+			s.wg.Go(func() {
+				if !s.decide(c, slot) {
+					_ = c.Close() // the client retries
+					slot.Release()
+				}
+			})
 		case errors.As(err, &temporary) && temporary.Temporary():
 			pause = min(max(2*pause, acceptPauseMin), acceptPauseMax)
 			again := time.NewTimer(pause)
@@ -111,21 +119,19 @@ func (s *connMux) accept() {
 	}
 }
 
-// decide waits for the first bytes of a connection, and hands it to the right server.
-func (s *connMux) decide(c net.Conn) {
+// decide waits for the first bytes of a connection, and reports whether it has handed it to the right server.
+func (s *connMux) decide(c net.Conn, slot *openfiles.Slot) bool {
 	if !s.track(c) {
-		_ = c.Close() // the client retries
-		return
+		return false
 	}
 	first, err := s.detect(c)
 	handed := c
 	if err == nil {
-		handed, first, err = s.door.accept(s.ctx, c, first)
+		handed, first, err = s.door.accept(s.ctx, c, slot, first)
 	}
 	s.untrack(c)
 	if err != nil {
-		_ = c.Close() // client gone or refused, time-out, or server stopped
-		return
+		return false // client gone or refused, time-out, or server stopped
 	}
 	to := s.grpc
 	if first == protocolHTTP {
@@ -133,8 +139,9 @@ func (s *connMux) decide(c net.Conn) {
 	}
 	select {
 	case to.conns <- handed:
+		return true
 	case <-s.done:
-		_ = c.Close()
+		return false
 	}
 }
 

@@ -20,7 +20,6 @@ type httpListener struct {
 // httpConn is a connection of the HTTP server. It limits the number of fields in a header: net/http limits only their
 // size on the wire, and stores them all before a handler could object.
 type httpConn struct {
-	net.Conn
 	*accepted
 
 	// The server uses these fields from one goroutine at a time.
@@ -30,18 +29,29 @@ type httpConn struct {
 	last     byte // of the current line
 }
 
+type httpConnKey struct{}
+
 // Accept implements net.Listener.
 func (l httpListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
 	if err != nil {
 		return nil, err
 	}
-	return &httpConn{Conn: c, accepted: l.door.take(c)}, nil
+	return &httpConn{accepted: l.door.take(c)}, nil
 }
 
 // httpConnContext is http.Server.ConnContext.
 func httpConnContext(ctx context.Context, c net.Conn) context.Context {
-	return caller.NewContext(ctx, c.(*httpConn).caller)
+	a := c.(*httpConn).accepted
+	return caller.NewContext(context.WithValue(ctx, httpConnKey{}, a), a.caller)
+}
+
+// httpConnOf returns the connection of an HTTP request.
+func httpConnOf(ctx context.Context) *accepted {
+	if a, ok := ctx.Value(httpConnKey{}).(*accepted); ok {
+		return a
+	}
+	return &accepted{}
 }
 
 // httpConnState is http.Server.ConnState.

@@ -133,7 +133,7 @@ func NewServer(cfg Config) (*Server, error) {
 		return nil, fmt.Errorf("server: %w", err)
 	}
 	s := &Server{services: &services{Config: cfg, provided: make(chan struct{})}, late: make(map[string]*lateService), health: health.NewServer(), calls: newCalls(),
-		ending: make(chan struct{}), door: newDoorway(cfg.Acceptor)}
+		ending: make(chan struct{}), door: newDoorway(cfg.Acceptor, cfg.Logger)}
 	s.methods = sync.OnceValues(s.declareMethods)
 	s.counts.record = s.services.recordEvent
 	s.plans.New = func() any { return newPlan(&s.last) }
@@ -145,7 +145,6 @@ func NewServer(cfg Config) (*Server, error) {
 		grpc.MaxRecvMsgSize(maxRecv),
 		grpc.WaitForHandlers(true), // no handler uses the node after a stop
 		grpc.MaxConcurrentStreams(serverStreams),
-		grpc.ReadBufferSize(serverBufferBytes),
 		grpc.WriteBufferSize(serverBufferBytes),
 		grpc.InitialWindowSize(base.ServerWindowBytes),
 		grpc.InitialConnWindowSize(base.ServerWindowBytes),

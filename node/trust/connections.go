@@ -14,6 +14,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/caller"
+	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/pki"
 	"github.com/cairndb/cairn/node/systable"
@@ -35,7 +36,7 @@ type account struct {
 
 // accounts returns those against which a connection counts, if the process may open a number of files.
 func (id identity) accounts(raw net.Conn, files int) []account {
-	own, clients := account{id.String(), min(maxConnections, files/accountShare)}, account{"all clients", files / clientsShare}
+	own, clients := account{id.String(), min(maxConnections, files/accountShare)}, account{"all clients", files / openfiles.ClientsShare}
 	switch id.Kind {
 	case caller.Node:
 		return []account{{own.name, math.MaxInt}}
@@ -44,13 +45,6 @@ func (id identity) accounts(raw net.Conn, files int) []account {
 		return []account{own, {"clients without a certificate", files / anonymousShare}, clients}
 	}
 	return []account{own, clients}
-}
-
-// fileLimit returns how many files the process may open.
-func fileLimit() int {
-	limit := syscall.Rlimit{Cur: math.MaxInt32}
-	_ = syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit) // fails only for invalid arguments
-	return int(min(limit.Cur, math.MaxInt32))
 }
 
 // connections holds the TLS connections, so that each can be closed when its credentials end.

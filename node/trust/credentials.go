@@ -22,6 +22,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/node/pki"
 )
 
@@ -62,7 +63,7 @@ type view struct {
 // Open reads the credentials in the store's directory. For a new store that is to be secure, it creates the keys.
 func Open(cfg Config) (*Credentials, error) {
 	c := &Credentials{cfg: cfg, token: pki.NewToken(), certified: make(chan struct{}), changed: make(chan struct{}, 1), slots: newSlots()}
-	c.conns.files = fileLimit()
+	c.conns.files = openfiles.Limit()
 	c.certify = sync.OnceFunc(func() { close(c.certified) })
 	state, err := c.readState()
 	if err != nil {

@@ -30,11 +30,10 @@ const (
 	maxHostHandshakes = 16
 	// maxConnections limits the connections of one certificate name, or of one host without a certificate: room for a large fleet that shares a name.
 	maxConnections = 8192
-	// The process's limit of open files is divided by these numbers to limit the same connections, all without a certificate, and all but those of nodes.
-	// The rest is left for the store, other nodes and the admin socket.
+	// The process's limit of open files is divided by these numbers to limit the same connections, and all without a
+	// certificate. Package openfiles has the other shares.
 	accountShare   = 8
 	anonymousShare = 4
-	clientsShare   = 2
 	// complaintInterval is how often the same refusal of the same host is logged, and maxComplaints how many different ones in that time.
 	complaintInterval = 10 * time.Minute
 	maxComplaints     = 100

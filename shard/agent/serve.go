@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"io/fs"
+	"log/slog"
 	"maps"
 	"net"
 	"os"
@@ -21,6 +22,7 @@ import (
 
 	"github.com/cairndb/cairn/api/agentpb"
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -76,7 +78,7 @@ func Serve(ctx context.Context, socket string, s shard.Storage) (err error) {
 	defer rpc.Stop()
 	agentpb.RegisterAgentServer(rpc, a)
 	failed := make(chan error, 1)
-	go func() { failed <- rpc.Serve(l) }()
+	go func() { failed <- rpc.Serve(openfiles.Listener(l, slog.Default())) }()
 	select {
 	case err := <-failed:
 		return err

@@ -1,0 +1,150 @@
+// Package openfiles keeps incoming connections from taking the file descriptors that the rest of a process needs.
+//
+// A server cannot know who is connecting, so it must not stop accepting at a limit: that would shut out other nodes and
+// health checks along with the clients. Instead, it closes a spare connection to make room for each new one.
+package openfiles
+
+import (
+	"container/list"
+	"log/slog"
+	"net"
+	"sync"
+	"sync/atomic"
+
+	"golang.org/x/time/rate"
+)
+
+// Table limits the number of connections. A connection is spare until it is used, and for as long as the table keeps
+// too many others. Only spare connections are closed. A Table is safe for concurrent use.
+type Table struct {
+	keepMax, max int
+	logger       *slog.Logger
+	warning      rate.Sometimes
+
+	mu     sync.Mutex
+	kept   int
+	open   int                   // kept and spare connections. Invariant: kept <= keepMax < max, and open <= max
+	spare  map[string]*list.List // of *Slot, by remote host; the least recently used first
+	events uint64                // orders the uses of all hosts
+}
+
+// Slot is the place of a connection in a Table. The methods of a nil Slot do nothing.
+type Slot struct {
+	table   *Table
+	conn    net.Conn
+	host    string
+	settled atomic.Bool // the slot is no longer spare
+
+	// Guarded by table.mu.
+	place  *list.Element // nil unless the slot is spare
+	usedAt uint64
+	kept   bool
+}
+
+// NewTable returns a table that keeps up to keep connections, and has room for at least spare more.
+func NewTable(keep, spare int, logger *slog.Logger) *Table {
+	return &Table{
+		keepMax: keep,
+		max:     keep + max(spare, 1),
+		logger:  logger,
+		warning: rate.Sometimes{Interval: warnInterval},
+		spare:   make(map[string]*list.List),
+	}
+}
+
+// Add adds a connection that was just accepted. If the table is full, Add closes a spare connection of the host that
+// has the most, the one that was used least recently. Call it before accepting the next connection.
+func (t *Table) Add(c net.Conn) *Slot {
+	s := &Slot{table: t, conn: c}
+	if address, ok := c.RemoteAddr().(*net.TCPAddr); ok {
+		s.host = address.IP.String()
+	}
+	if victim := t.add(s); victim != nil {
+		_ = victim.conn.Close() // its server notices, and closes it too
+		t.warning.Do(func() {
+			t.logger.Warn("too many connections: closing the least recently used", "host", victim.host,
+				"limit", t.max, "remedy", "find the client that leaks connections, or raise the limit of open files")
+		})
+	}
+	return s
+}
+
+// Use records a request on the connection. From then on the table keeps the connection, if it has room.
+func (s *Slot) Use() {
+	if s == nil || s.settled.Load() {
+		return
+	}
+	t := s.table
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	switch {
+	case s.place == nil:
+	case t.kept < t.keepMax:
+		t.settle(s)
+		s.kept = true
+		t.kept++
+	default:
+		t.events++
+		s.usedAt = t.events
+		t.spare[s.host].MoveToBack(s.place)
+	}
+}
+
+// Release removes the connection from the table, because it was closed or is exempt from the limit. It may be repeated.
+func (s *Slot) Release() {
+	if s == nil {
+		return
+	}
+	s.table.mu.Lock()
+	defer s.table.mu.Unlock()
+	s.table.remove(s)
+}
+
+func (t *Table) add(s *Slot) (victim *Slot) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.open == t.max {
+		victim = t.chooseVictim()
+		t.remove(victim)
+	}
+	if t.spare[s.host] == nil {
+		t.spare[s.host] = list.New()
+	}
+	t.open++
+	t.events++
+	s.place, s.usedAt = t.spare[s.host].PushBack(s), t.events
+	return victim
+}
+
+func (t *Table) chooseVictim() (victim *Slot) {
+	most := 0
+	for _, slots := range t.spare {
+		first := slots.Front().Value.(*Slot)
+		if n := slots.Len(); n > most || n == most && first.usedAt < victim.usedAt {
+			victim, most = first, n
+		}
+	}
+	return victim
+}
+
+func (t *Table) remove(s *Slot) {
+	switch {
+	case s.place != nil:
+		t.settle(s)
+		t.open--
+	case s.kept:
+		s.kept = false
+		t.kept--
+		t.open--
+	}
+}
+
+// settle removes a slot from the spare ones.
+func (t *Table) settle(s *Slot) {
+	slots := t.spare[s.host]
+	if slots.Remove(s.place); slots.Len() == 0 {
+		delete(t.spare, s.host)
+	}
+	s.place = nil
+	s.settled.Store(true)
+}
