@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"math/bits"
 	"slices"
+
+	"github.com/cairndb/cairn/internal/base"
 )
 
 // Balance. The node furthest above its share gives away a range: of a sample whose moves reduce the imbalance, the one with the best offer. Only
@@ -225,8 +227,14 @@ func (a offer) before(b offer) bool {
 }
 
 // movable reports whether the range may move for balance: no other goal concerns it, and it has not moved lately.
+//
+// The range `sys` never does. Its leader drives operations and judges the health of nodes, and each new leader starts
+// those waits again. That costs more than the imbalance of one small range.
 func (p *pass) movable(at row, v *view) bool {
 	e := &p.s.entries[at]
+	if e.keyspace == base.KeyspaceSys {
+		return false
+	}
 	if e.flags&(isInFlight|hasExtra|isDirty) != 0 || p.s.recent(e) || e.bucket != 0 && e.bucket < bucketOf(GoalLeader, true) {
 		return false
 	}
