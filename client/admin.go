@@ -36,8 +36,12 @@ func (c *Client) CreateKeyspace(ctx context.Context, name string, single bool) (
 	return c.create(ctx, &clusterpb.CreateKeyspaceRequest{Name: name, Single: single})
 }
 
-// CreateShardGroup creates the shards of a database, and returns when they exist. They get leaders as soon as nodes with storage for the group run. If the
-// group exists, the error has the gRPC code AlreadyExists. The cluster refuses a number of replicas that its present nodes cannot hold.
+// CreateShardGroup creates the shards of a database, and returns when they exist. If the group exists, the error has the
+// gRPC code AlreadyExists.
+//
+// Each shard starts with all its copies, so the cluster needs as many nodes with storage for the group, and a majority
+// of them must be running. The call waits for nodes that are just joining, and is otherwise refused. For a database on
+// a single node, set Replicas to 1.
 func (c *Client) CreateShardGroup(ctx context.Context, name string, o ShardGroupOptions) (KeyspaceInfo, error) {
 	req := &clusterpb.CreateKeyspaceRequest{Name: name, ShardGroup: &metapb.ShardGroup{Shards: o.Shards}}
 	if o.Replicas != 0 {

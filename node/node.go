@@ -283,6 +283,7 @@ func (n *Node) newMember() (*member, error) {
 	m.ops = ops.New(ops.Config{
 		Node: self, Cluster: ops.NewCluster(m.router, nodeStatus{m.members, m, self}), Store: opsStore{m.store, m.shards, m.transport.Peers}, Status: n.server.Status,
 		Targets: m.delivery.Targets, Tracer: n.tracer, Events: m.events, UnixMicros: micros, Logger: log,
+		Founders: n.cfg.BootstrapExpect,
 	})
 	m.console = n.newConsole(m)
 	m.maintenance, err = maintenance.New(maintenance.Config{

@@ -15,7 +15,9 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn"
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -114,6 +116,41 @@ func startDatabase(t *testing.T, n int, shards uint32) ([]*process, *shardkv.Cli
 	kv := shardkv.NewClient(m)
 	t.Cleanup(kv.Close)
 	return ps, kv, m
+}
+
+// The group is created as soon as the first process serves, while the others may still be joining.
+func TestGroupOfNewClusterHasAllCopies(t *testing.T) {
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	join := []string{freeAddress(t), freeAddress(t), freeAddress(t)}
+	var all sync.WaitGroup
+	for _, address := range join {
+		p := &process{dir: t.TempDir(), cairn: address, endpoint: freeAddress(t), join: join}
+		t.Cleanup(func() { p.stop(t) })
+		all.Go(func() {
+			if err := errors.Join(p.start(ctx), createWithThreeCopies(ctx, address)); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	all.Wait()
+}
+
+func createWithThreeCopies(ctx context.Context, address string) error {
+	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	req := &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: 8}}
+	resp, err := clusterpb.NewClusterClient(conn).CreateKeyspace(ctx, req)
+	if status.Code(err) == codes.AlreadyExists { // another process was faster
+		return nil
+	}
+	if copies := resp.GetKeyspace().GetFirst().GetReplicas(); err == nil && len(copies) != 3 {
+		return fmt.Errorf("got copies %v, want 3", copies)
+	}
+	return err
 }
 
 // await checks a condition until it holds. No event covers the state of several nodes.

@@ -48,6 +48,7 @@ type FenceHost interface {
 	// SetEpoch stores the epoch before the node serves under it.
 	SetEpoch(epoch uint64) error
 	// AnnounceSelf announces this node to the cluster until it is registered, and returns the record. A *Refused is final.
+	// A *base.Fenced says why the node must not serve yet, and is followed by another call.
 	AnnounceSelf(context.Context) (*metapb.NodeRecord, error)
 	// OnServing is called when the node starts or stops serving, OnFinal when it will never serve again. Neither may block or call the Fence.
 	OnServing(bool)
@@ -117,12 +118,16 @@ func (f *Fence) Run(ctx context.Context) {
 		}
 		record, err := f.cfg.Host.AnnounceSelf(ctx)
 		var refused *Refused
+		var notYet *base.Fenced
 		switch {
 		case ctx.Err() != nil:
 			return
 		case errors.As(err, &refused):
 			f.end(refused.Reason)
 			return
+		case errors.As(err, &notYet):
+			f.postpone(notYet.Reason)
+			continue
 		case err == nil:
 			err = f.admitted(record)
 		}
@@ -131,6 +136,17 @@ func (f *Fence) Run(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// postpone gives clients another reason why the node does not serve, and lets it announce itself again.
+func (f *Fence) postpone(reason string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if b := f.closed.Load(); b != nil && !f.over && b.why.Reason != reason {
+		f.replace(newBarrier(reason))
+		f.cfg.Logger.Warn("node does not serve yet", "node", f.cfg.Node, "reason", reason)
+	}
+	f.requestAnnounce()
 }
 
 // admitted processes the record that the cluster has after the announcement, and lets the node serve under its epoch.

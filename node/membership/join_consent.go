@@ -163,6 +163,7 @@ func (j *Joiner) campaign(ctx context.Context, me *clusterpb.ConsentRequest, oth
 			return r, nil
 		}
 	}
+	j.hasConsents.Store(len(others) > 0)
 	return "", j.createCluster(changes)
 }
 

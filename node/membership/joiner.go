@@ -43,6 +43,7 @@ type Joiner struct {
 
 	waiting      atomic.Pointer[string] // why the last round did not make this node a member
 	announced    atomic.Bool            // the cluster has recorded this start
+	hasConsents  atomic.Bool            // since this start, other nodes have consented to this one as their founder
 	warnRejected sync.Once
 }
 

@@ -25,6 +25,10 @@ const (
 	// announceTries limits the other nodes contacted in one round of announcing, before the node tries itself. They are chosen at random each time,
 	// so that many dead addresses do not delay the start.
 	announceTries = 8
+	// foundingPatience is how long a founder waits for second voters, which usually takes less than a second, before it
+	// reports the wait and announces itself again. It checks every foundingPoll.
+	foundingPatience = 3 * time.Second
+	foundingPoll     = 20 * time.Millisecond
 	// diagnosisTimeout limits a connection attempt that only determines why a node does not respond. On a working network it takes a few round trips.
 	diagnosisTimeout = time.Second
 	// DefaultPort is the default port of a node.

@@ -81,6 +81,9 @@ type Members struct {
 	driver    Driver
 	alarms    atomic.Pointer[[]*pb.AlarmMember]
 
+	founding   atomic.Bool // the node has announced itself, and waits in awaitSecondVoters
+	replicated bool        // awaitSecondVoters has succeeded
+
 	sysChanged chan struct{} // capacity 1; signals that the records may have changed
 	ctx        context.Context
 	cancel     context.CancelFunc
@@ -206,6 +209,14 @@ func (m *Members) LearnRecords(records ...*metapb.NodeRecord) {
 
 // MayServe returns why clients must not be served now, or nil.
 func (m *Members) MayServe() error { return m.fence.Check() }
+
+// MayTakeReplicas is like MayServe, for new replicas. A founder takes them before it serves.
+func (m *Members) MayTakeReplicas() error {
+	if m.founding.Load() {
+		return nil
+	}
+	return m.MayServe()
+}
 
 // AwaitService waits until MayServe returns nil, or ctx ends.
 func (m *Members) AwaitService(ctx context.Context) error { return m.fence.Await(ctx) }
@@ -385,6 +396,9 @@ func (m *Members) AnnounceSelf(ctx context.Context) (*metapb.NodeRecord, error) 
 	if resp.Root != nil {
 		m.router.Learn(resp.Root)
 	}
+	if err := m.awaitSecondVoters(ctx); err != nil {
+		return nil, err
+	}
 	for _, r := range resp.Nodes {
 		if base.NodeID(r.NodeId) == m.disk.Node() {
 			return r, nil
@@ -394,7 +408,10 @@ func (m *Members) AnnounceSelf(ctx context.Context) (*metapb.NodeRecord, error) 
 }
 
 // OnServing implements FenceHost.
-func (m *Members) OnServing(ok bool) { m.cfg.OnServing(ok) }
+func (m *Members) OnServing(ok bool) {
+	m.founding.Store(false)
+	m.cfg.OnServing(ok)
+}
 
 // OnFinal implements FenceHost.
 func (m *Members) OnFinal(err error) { m.cfg.OnFinal(err) }

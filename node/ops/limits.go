@@ -9,12 +9,20 @@ const (
 	forecastRanges = 10_000
 	// transferPoll is the interval at which a leadership transfer requested by an operator is checked. A transfer takes two messages and a sync.
 	transferPoll = 20 * time.Millisecond
+	// leaderPatience is how long a request waits for the leader of a range before it asks which of the range's nodes
+	// are down: longer than a failover.
+	leaderPatience = time.Second
 	// StatusTimeout limits the status request to one node, and StatusFanout the number of parallel ones.
 	StatusTimeout = 2 * time.Second
 	StatusFanout  = 32
 	// joinPatience is how long the creation of a shard group waits for missing nodes, which a script may have started just before. It checks every joinPoll.
 	joinPatience = 3 * time.Second
 	joinPoll     = 100 * time.Millisecond
+	// foundersPatience replaces joinPatience while nodes that have created the cluster have not joined it yet. That
+	// takes about a second, and several on an overloaded machine.
+	foundersPatience = 30 * time.Second
+	// refusalTime is the part of a client's deadline that is kept for a refusal to reach it: a few slow round trips.
+	refusalTime = time.Second
 	// catchUpPatience is how long the check of a request waits for voters that are behind: longer than a hand-over on a busy machine. It asks every catchUpPoll.
 	catchUpPatience = time.Second
 	catchUpPoll     = 100 * time.Millisecond

@@ -30,6 +30,8 @@ type Config struct {
 	Node    base.NodeID
 	Cluster Cluster
 	Store   Store
+	// Founders is the number of nodes that create the cluster together, or 0 if this node does not know it.
+	Founders int
 	// Status returns the status of all nodes and their ranges.
 	Status func(context.Context) *clusterpb.StatusResponse
 	// Targets returns the last answer to this node's heartbeats, or nil.

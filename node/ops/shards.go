@@ -27,12 +27,13 @@ func (m *Manager) CheckShardGroup(ctx context.Context, name string, placement *m
 	if err != nil {
 		return err
 	}
-	for deadline := time.Now().Add(joinPatience); ; {
+	for began := time.Now(); ; {
 		c := &cluster{stored: stored}
 		if c.nodes, err = systable.Nodes(ctx, m.cfg.Cluster); err != nil {
 			return err
 		}
-		if _, err = c.checkPolicy(policyScope{keyspace: ks}, p); err == nil || time.Now().After(deadline) {
+		_, err = c.checkPolicy(policyScope{keyspace: ks}, p)
+		if err == nil || !m.mayStillJoin(ctx, c.nodes, time.Since(began)) {
 			return err
 		}
 		select {
@@ -41,6 +42,21 @@ func (m *Manager) CheckShardGroup(ctx context.Context, name string, placement *m
 			return err
 		}
 	}
+}
+
+// mayStillJoin reports whether a request should continue to wait for more nodes. It waits longer for the founders of a
+// new cluster, which are known to be running, but leaves the time to tell the client why it has failed.
+func (m *Manager) mayStillJoin(ctx context.Context, nodes []*metapb.NodeRecord, waited time.Duration) bool {
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < refusalTime {
+		return false
+	}
+	joined := 0
+	for _, n := range nodes {
+		if n.State != metapb.NodeState_NODE_STATE_JOINING {
+			joined++
+		}
+	}
+	return waited < joinPatience || joined < m.cfg.Founders && waited < foundersPatience
 }
 
 // checkAgents requires a storage agent for each copy of a shard.

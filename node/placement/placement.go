@@ -39,8 +39,8 @@ type Members interface {
 	Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration)
 	// Load returns the load of this node, or nil if it is unknown.
 	Load() *metapb.NodeLoad
-	// MayServe returns why this node accepts no replicas now, or nil.
-	MayServe() error
+	// MayTakeReplicas returns why this node accepts no replicas now, or nil.
+	MayTakeReplicas() error
 }
 
 // Shards is the database's storage on this node. shards.Shards implements it.

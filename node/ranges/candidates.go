@@ -7,35 +7,50 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/systable"
 )
 
 // candidates implements KeyspacesConfig.Nodes. The planner corrects the first placement later, but that copies a shard a second time.
-func (c *Controller) candidates(ctx context.Context, keyspace string, copies int) []base.NodeID {
+func (c *Controller) candidates(ctx context.Context, keyspace string, copies int) (up, down []base.NodeID) {
 	records, err := systable.Nodes(ctx, c.router)
 	if err != nil {
 		records = c.nodes.Nodes() // may lack nodes that have just joined
 	}
-	down, load := c.unreachable(), c.store.Replicas()
+	unreachable, load := c.unreachable(), c.store.Replicas()
 	records = slices.DeleteFunc(slices.Clone(records), func(r *metapb.NodeRecord) bool {
-		return r.State != metapb.NodeState_NODE_STATE_ACTIVE || slices.Contains(down, base.NodeID(r.NodeId))
+		return r.State == metapb.NodeState_NODE_STATE_JOINING || r.State == metapb.NodeState_NODE_STATE_LEAVING ||
+			liveness.IsFinal(r.State)
 	})
 	slices.SortFunc(records, func(a, b *metapb.NodeRecord) int {
 		return cmp.Or(cmp.Compare(load[base.NodeID(a.NodeId)], load[base.NodeID(b.NodeId)]), cmp.Compare(a.NodeId, b.NodeId))
 	})
-	return firstPlaces(records, keyspace, copies)
+	var running, stopped []*metapb.NodeRecord
+	for _, r := range withAgent(records, keyspace) {
+		if r.State == metapb.NodeState_NODE_STATE_ACTIVE && !slices.Contains(unreachable, base.NodeID(r.NodeId)) {
+			running = append(running, r)
+		} else {
+			stopped = append(stopped, r)
+		}
+	}
+	return firstPlaces(running, copies), firstPlaces(stopped, copies)
 }
 
-// firstPlaces chooses the nodes for the first replicas of a keyspace: those with a storage agent for it, if there are any, and only as many cordoned ones as
-// the copies need. It keeps their order, except that neighbors in the result are in different localities where possible.
-func firstPlaces(nodes []*metapb.NodeRecord, keyspace string, copies int) (out []base.NodeID) {
-	nodes = slices.Clone(nodes)
+// withAgent returns the nodes with a storage agent for a keyspace, or all nodes if none has one.
+func withAgent(nodes []*metapb.NodeRecord, keyspace string) []*metapb.NodeRecord {
 	lacksAgent := func(r *metapb.NodeRecord) bool {
 		return !slices.ContainsFunc(r.Agents, func(a *metapb.StorageAgent) bool { return a.Group == keyspace })
 	}
 	if rest := slices.DeleteFunc(slices.Clone(nodes), lacksAgent); len(rest) > 0 {
-		nodes = rest
+		return rest
 	}
+	return nodes
+}
+
+// firstPlaces chooses the nodes for the first replicas of a keyspace, with only as many cordoned ones as the copies
+// need. It keeps their order, except that neighbors in the result are in different localities where possible.
+func firstPlaces(nodes []*metapb.NodeRecord, copies int) (out []base.NodeID) {
+	nodes = slices.Clone(nodes)
 	for i := len(nodes) - 1; i >= 0 && len(nodes) > copies; i-- {
 		if nodes[i].Cordoned || nodes[i].Draining {
 			nodes = slices.Delete(nodes, i, i+1)

@@ -3,9 +3,7 @@ package ranges
 import (
 	"cmp"
 	"context"
-	"errors"
 	"log/slog"
-	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -20,7 +18,6 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/systable"
@@ -45,8 +42,9 @@ type Cluster interface {
 // KeyspacesConfig configures Keyspaces.
 type KeyspacesConfig struct {
 	Cluster Cluster
-	// Nodes returns the nodes that can take a new replica of a keyspace now, preferred ones first. Each range is to have this number of copies.
-	Nodes      func(ctx context.Context, keyspace string, copies int) []base.NodeID
+	// Nodes returns the members that can hold a replica of a keyspace, preferred ones first: those that can take it
+	// now, and those that are down. Each range is to have the given number of copies.
+	Nodes      func(ctx context.Context, keyspace string, copies int) (up, down []base.NodeID)
 	UnixMicros func() int64
 	Logger     *slog.Logger
 }
@@ -87,7 +85,7 @@ func NewKeyspaces(cfg KeyspacesConfig) *Keyspaces {
 	return &Keyspaces{cfg: cfg, names: make(map[string]cachedID)}
 }
 
-// replicas is the number of replicas of a new keyspace's first range. With fewer nodes it starts with one replica, and more are added as nodes join.
+// replicas is the usual number of replicas, and the least that keeps a quorum when one fails.
 const replicas = 3
 
 // Create creates a keyspace, and returns when it is usable. It resumes an earlier attempt with the same name. A dry run returns no record.
@@ -212,32 +210,6 @@ func groupSettings(g *metapb.ShardGroup) *metapb.ShardGroup {
 	return &metapb.ShardGroup{Shards: g.Shards, Acks: max(g.Acks, metapb.ShardAcks_SHARD_ACKS_MAJORITY), Election: max(g.Election, metapb.ShardElection_SHARD_ELECTION_CAIRN)}
 }
 
-// firstNodes returns the nodes for a new keyspace, and the number of replicas that each range starts with. A shard starts with as many as possible, because its
-// first writes reach only those. If the request states a number, a majority of it must be up.
-func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (nodes []base.NodeID, copies int, err error) {
-	want, least := replicas, 1
-	if n := int(req.Placement.GetReplicas()); n > 0 && req.ShardGroup != nil {
-		want, least = n, n/2+1
-	}
-	deadline := time.Now().Add(nodesPatience)
-	for { // this node may have just joined, and not have heard of the others yet
-		if nodes = m.cfg.Nodes(ctx, req.Name, want); len(nodes) >= least {
-			break
-		}
-		if len(nodes) > 0 && time.Now().After(deadline) {
-			return nil, 0, status.Errorf(codes.FailedPrecondition, "%d copies need at least %d active nodes with a storage agent for %s, but only %v can be reached: start the others (see cairn node ls)",
-				want, least, req.Name, nodes)
-		}
-		if err := pause(ctx); err != nil {
-			return nil, 0, err
-		}
-	}
-	if len(nodes) < want && req.ShardGroup == nil {
-		return nodes, 1, nil
-	}
-	return nodes, min(want, len(nodes)), nil
-}
-
 // newRecord returns the record of a new keyspace.
 func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*stored, error) {
 	nodes, want, err := m.firstNodes(ctx, req)
@@ -274,84 +246,6 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 }
 
 func rangeCount(rec *metapb.KeyspaceRecord) int { return max(1, int(rec.ShardGroup.GetShards())) }
-
-// initialRanges returns up to createPage initial descriptors of a keyspace, starting with shard first. Every node derives the same ones. The copies of shards
-// rotate over the nodes, so that all nodes get the same number, and each pair of nodes shares some.
-func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDescriptor) {
-	g := rec.ShardGroup
-	if g == nil {
-		return []*metapb.RangeDescriptor{rec.First}
-	}
-	n := len(g.Nodes)
-	for i := first; i < min(first+createPage, rangeCount(rec)); i++ {
-		d := proto.CloneOf(rec.First)
-		d.RangeId += uint64(i)
-		d.Shard = &metapb.ShardSettings{Group: rec.Name, Acks: g.Acks, Election: g.Election}
-		if i > 0 {
-			d.Start = desc.ShardKey(uint32(i))
-		}
-		if i+1 < rangeCount(rec) {
-			d.End = desc.ShardKey(uint32(i + 1))
-		}
-		stride := 1
-		if n > 1 {
-			stride += i / n % (n - 1)
-		}
-		taken := make(map[uint64]bool, len(d.Replicas))
-		at := i % n
-		for _, r := range d.Replicas {
-			for taken[g.Nodes[at]] {
-				at = (at + 1) % n
-			}
-			r.NodeId = g.Nodes[at]
-			taken[r.NodeId] = true
-			at = (at + stride) % n
-		}
-		out = append(out, d)
-	}
-	return out
-}
-
-// placeReplicas creates the first replicas of a keyspace. A majority of each range suffices, since its leader brings the others up to date. Nodes that
-// cannot be reached, because they have just joined, are asked again.
-func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecord, first int) error {
-	ranges := initialRanges(rec, first)
-	left := map[base.NodeID]error{}
-	for _, d := range ranges {
-		for _, r := range d.Replicas {
-			left[base.NodeID(r.NodeId)] = nil
-		}
-	}
-	for {
-		nodes := slices.Sorted(maps.Keys(left))
-		results := inParallel(nodes, func(n base.NodeID) error { return m.cfg.Cluster.CreateReplicas(ctx, n, rec, first) })
-		clear(left)
-		for i, err := range results {
-			if err != nil {
-				left[nodes[i]] = err
-			}
-		}
-		if !slices.ContainsFunc(ranges, func(d *metapb.RangeDescriptor) bool { return lacksMajority(d, left) }) {
-			return nil
-		}
-		errs := errors.Join(results...)
-		var notLeader *base.NotLeader
-		timedOut := status.Code(errs) == codes.DeadlineExceeded || errors.Is(errs, context.DeadlineExceeded)
-		if !errors.As(errs, &notLeader) && !timedOut || pause(ctx) != nil {
-			return errs
-		}
-	}
-}
-
-func lacksMajority(d *metapb.RangeDescriptor, failed map[base.NodeID]error) bool {
-	done := 0
-	for _, r := range d.Replicas {
-		if failed[base.NodeID(r.NodeId)] == nil {
-			done++
-		}
-	}
-	return done <= len(d.Replicas)/2
-}
 
 // awaitRanges returns when the initialRanges have a leader and are indexed.
 func (m *Keyspaces) awaitRanges(ctx context.Context, rec *metapb.KeyspaceRecord, first int) error {

@@ -45,14 +45,20 @@ func newFakeCluster() *fakeCluster {
 	}
 }
 
-// keyspaces returns the Keyspaces of a node that knows this number of nodes.
-func (f *fakeCluster) keyspaces(nodes int) *Keyspaces {
-	return NewKeyspaces(KeyspacesConfig{Cluster: f, UnixMicros: func() int64 { return 7 }, Nodes: func(context.Context, string, int) (out []base.NodeID) {
-		for n := range nodes {
-			out = append(out, base.NodeID(n+1))
-		}
-		return out
-	}})
+// keyspaces returns the Keyspaces of a node in a cluster of this size.
+func (f *fakeCluster) keyspaces(nodes int) *Keyspaces { return f.keyspacesWithDown(nodes, 0) }
+
+// keyspacesWithDown returns the Keyspaces of a node that knows so many nodes that are up, and so many that are down.
+func (f *fakeCluster) keyspacesWithDown(up, down int) *Keyspaces {
+	var all []base.NodeID
+	for n := range up + down {
+		all = append(all, base.NodeID(n+1))
+	}
+	return NewKeyspaces(KeyspacesConfig{
+		Cluster:    f,
+		UnixMicros: func() int64 { return 7 },
+		Nodes:      func(context.Context, string, int) (_, _ []base.NodeID) { return all[:up], all[up:] },
+	})
 }
 
 // step locks the cluster and counts the call. After an error the cluster is not locked.
@@ -163,8 +169,8 @@ func TestCreateFindDrop(t *testing.T) {
 		t.Errorf("created replicas: got %d, want %d", n, replicas)
 	}
 	one, err := f.keyspaces(2).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "config", Single: true})
-	if err != nil || base.KeyspaceID(one.KeyspaceId).Splits() || len(one.First.Replicas) != 1 || one.KeyspaceId == rec.KeyspaceId {
-		t.Errorf("Create on a cluster of 2 nodes: got %v, error %v; want a single keyspace with its own id and 1 replica", one, err)
+	if err != nil || base.KeyspaceID(one.KeyspaceId).Splits() || len(one.First.Replicas) != 2 || one.KeyspaceId == rec.KeyspaceId {
+		t.Errorf("Create on a cluster of 2 nodes: got %v, error %v; want a single keyspace with its own id and 2 replicas", one, err)
 	}
 	if _, err := f.keyspaces(4).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "shards"}); code(err) != codes.AlreadyExists {
 		t.Errorf("Create for an existing name: got error %v, want %s", err, codes.AlreadyExists)
@@ -398,18 +404,39 @@ func TestLargeShardGroupIsCreatedInPages(t *testing.T) {
 	}
 }
 
-func TestShardsStartOnAllNodesThatAreUp(t *testing.T) {
-	for _, c := range []struct{ asked, up, want int }{ // want 0: refused
-		{3, 4, 3}, {3, 2, 2}, {3, 1, 0}, {5, 4, 4}, {5, 2, 0}, {1, 1, 1}, {0, 2, 2}, {0, 1, 1},
+func TestRangesStartWithTheVotersOfTheirPolicy(t *testing.T) {
+	for _, c := range []struct {
+		policy, asked   uint32 // replicas of the cluster's policy and of the request; 0: not set
+		up, down        int
+		group, keyspace int // voters; 0: refused
+	}{
+		{up: 4, group: 3, keyspace: 3},
+		{up: 2, down: 1, group: 3, keyspace: 3},
+		{up: 1, down: 2},
+		{up: 2, keyspace: 2},
+		{up: 1, keyspace: 1},
+		{asked: 1, up: 1, group: 1, keyspace: 1},
+		{asked: 5, up: 3, down: 2, group: 5, keyspace: 5},
+		{asked: 5, up: 2, down: 3},
+		{asked: 5, up: 4, keyspace: 3},
+		{policy: 5, up: 6, group: 5, keyspace: 5},
+		{policy: 1, up: 1, group: 1, keyspace: 1},
 	} {
-		synctest.Test(t, func(t *testing.T) {
-			rec, err := newFakeCluster().keyspaces(c.up).Create(t.Context(), &clusterpb.CreateKeyspaceRequest{
-				Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: 4}, Placement: &metapb.PlacementPolicy{Replicas: uint32(c.asked)},
+		for group, want := range map[*metapb.ShardGroup]int{{Shards: 4}: c.group, nil: c.keyspace} {
+			synctest.Test(t, func(t *testing.T) {
+				f, txn := newFakeCluster(), systable.Txn{}
+				txn.PutMessage(systable.PolicyKey(0), &metapb.PolicyRecord{Placement: &metapb.PlacementPolicy{Replicas: c.policy}})
+				_, err := txn.Commit(t.Context(), f)
+				must(t, err)
+				rec, err := f.keyspacesWithDown(c.up, c.down).Create(t.Context(), &clusterpb.CreateKeyspaceRequest{
+					Name: "orders", ShardGroup: group, Placement: &metapb.PlacementPolicy{Replicas: c.asked},
+				})
+				got := len(rec.GetFirst().GetReplicas())
+				if got != want || (code(err) == codes.FailedPrecondition) != (want == 0) {
+					t.Errorf("%+v, shard group %v: got %d voters, error %v; want %d", c, group, got, err, want)
+				}
 			})
-			if got := len(rec.GetFirst().GetReplicas()); got != c.want || (code(err) == codes.FailedPrecondition) != (c.want == 0) {
-				t.Errorf("%d replicas on %d nodes: got %d copies, error %v; want %d", c.asked, c.up, got, err, c.want)
-			}
-		})
+		}
 	}
 }
 
@@ -448,6 +475,36 @@ func TestDropDeletesPolicy(t *testing.T) {
 	must(t, err)
 	if policies, err := systable.Policies(ctx, f); err != nil || len(policies) != 1 || policies[0].ShardGroup != "users" {
 		t.Errorf("got policies %v, error %v; want only that of users", policies, err)
+	}
+}
+
+// stalledNode is a cluster in which one node never finishes creating replicas.
+type stalledNode struct {
+	*fakeCluster
+	node base.NodeID
+}
+
+func (c stalledNode) CreateReplicas(ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int) error {
+	if node == c.node {
+		<-ctx.Done()
+		return ctx.Err()
+	}
+	return c.fakeCluster.CreateReplicas(ctx, node, rec, first)
+}
+
+func TestCreateDoesNotWaitForStalledNode(t *testing.T) {
+	for _, group := range []*metapb.ShardGroup{nil, {Shards: 10}} {
+		synctest.Test(t, func(t *testing.T) {
+			f := newFakeCluster()
+			m := f.keyspaces(5)
+			m.cfg.Cluster = stalledNode{f, 2}
+			ctx, cancel := context.WithTimeout(t.Context(), base.RequestTimeout)
+			defer cancel()
+			_, err := m.Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: group})
+			if err := errors.Join(err, ctx.Err()); err != nil {
+				t.Errorf("shard group %v: got error %v, want none", group, err)
+			}
+		})
 	}
 }
 

@@ -58,7 +58,10 @@ const (
 	// createPage is the number of shards that are created together (see nodepb.CreateReplicasRequest). It keeps each call far below base.RequestTimeout, and
 	// limits the concurrent elections.
 	createPage = 1000
-	// nodesPatience is how long the creation of a shard group waits for a majority of its nodes: long enough to connect to nodes that have just started.
+	// createGrace is how long the creation of ranges waits for the remaining nodes after a majority has its replicas.
+	// A healthy node needs a sync; one with a stalled disk must not use up the client's time.
+	createGrace = time.Second
+	// nodesPatience is how long the creation of a keyspace waits for a majority of its nodes: long enough to connect to nodes that have just started.
 	nodesPatience = 5 * time.Second
 	// dropsAtOnce limits the replicas of a keyspace that a node drops at once. They share syncs.
 	dropsAtOnce = 64

@@ -81,7 +81,7 @@ func portOf(a net.Addr) int {
 
 // CreateKeyspace creates a keyspace.
 func (s *clusterService) CreateKeyspace(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) (*clusterpb.CreateKeyspaceResponse, error) {
-	if req.ShardGroup != nil && req.Placement != nil {
+	if req.ShardGroup != nil {
 		if err := s.services.node().Operations.CheckShardGroup(ctx, req.Name, req.Placement); err != nil {
 			return nil, err
 		}

@@ -1,0 +1,80 @@
+package membership
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/scheduler"
+	"github.com/cairndb/cairn/node/systable"
+)
+
+// One node creates a cluster, and at first holds its only replicas. An operator who asked for several nodes has not
+// agreed to writes that one lost disk takes away. So the founders, which are the nodes that consented to the creation,
+// serve only once each of the first ranges has a second voter. Two voters keep a write on as many disks as three do,
+// and the third founder may have failed.
+
+// awaitSecondVoters returns nil if this node may serve, or a *base.Fenced after foundingPatience. Only Run calls it.
+func (m *Members) awaitSecondVoters(ctx context.Context) error {
+	if m.replicated {
+		return nil
+	}
+	if shared, err := m.joiner.foundedWithOthers(); err != nil || !shared {
+		return err
+	}
+	m.founding.Store(true)
+	deadline := time.Now().Add(foundingPatience)
+	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
+		for m.lacksSecondVoter(ctx, ks) {
+			if time.Now().After(deadline) {
+				return &base.Fenced{Reason: fmt.Sprintf(
+					"the cluster is new, and only one node has a replica of %s: start the other nodes that created it, "+
+						"or restart this node without --bootstrap-expect to serve without redundancy", ks)}
+			}
+			select {
+			case <-time.After(foundingPoll):
+			case <-ctx.Done():
+				return ctx.Err()
+			}
+		}
+	}
+	m.replicated = true
+	return nil
+}
+
+// foundedWithOthers reports whether this node is one of several founders. After a restart it goes by --bootstrap-expect.
+func (j *Joiner) foundedWithOthers() (bool, error) {
+	consent, err := j.cfg.Store.Consent()
+	if err != nil || consent == nil {
+		return false, err
+	}
+	return j.cfg.Expect > 1 || !j.wasMember && (!j.isSelf(consent) || j.hasConsents.Load()), nil
+}
+
+// lacksSecondVoter reports whether the first range of a keyspace is known to have a single voter that no operator has
+// asked for. A range that does not answer acknowledges no writes, and must not keep the node from serving the others.
+func (m *Members) lacksSecondVoter(ctx context.Context, ks base.KeyspaceID) bool {
+	if d := m.router.Where(ks, nil).Range; d != nil && !hasOnlyFirstVoter(d) {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, foundingPatience)
+	defer cancel()
+	if d, err := m.router.Descriptor(ctx, ks, nil); err != nil || !hasOnlyFirstVoter(d) {
+		return false
+	}
+	stored, _ := systable.Policies(ctx, m.router) // without them, the defaults ask for more voters
+	policies := scheduler.Policies(stored)
+	placement, ok := policies.Keyspaces[ks]
+	if !ok {
+		placement = policies.Default
+	}
+	return placement.Replicas > 1
+}
+
+// hasOnlyFirstVoter reports whether the node that created the cluster is a quorum of a range that was never recovered.
+func hasOnlyFirstVoter(d *metapb.RangeDescriptor) bool {
+	return d.Recovery == 0 && desc.HasQuorum(d, func(n base.NodeID) bool { return n == systable.FounderID })
+}

@@ -1,0 +1,169 @@
+package ranges
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/node/systable"
+)
+
+// A new range starts with all the voters that its policy asks for, so its first write is as durable as any later one.
+// A majority of them suffices to create it. The others get their replicas from the range's leader.
+
+// firstNodes returns the nodes for a new keyspace, and the number of voters that each range starts with. It includes
+// nodes that are down only if there are too few others.
+//
+// A keyspace may have fewer voters than its policy asks for if the cluster is that small, like Cairn's own ranges.
+// A shard group may not.
+func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) ([]base.NodeID, int, error) {
+	stored, err := systable.Policies(ctx, m.cfg.Cluster)
+	if err != nil {
+		return nil, 0, err
+	}
+	own := &metapb.PolicyRecord{Placement: req.Placement}
+	want := int(policy.Keyspace(base.FirstFreeID, own, policy.Of(stored, 0)).Placement.Replicas)
+	for deadline := time.Now().Add(nodesPatience); ; { // this node may have just joined, and not have heard of the others
+		up, down := m.cfg.Nodes(ctx, req.Name, want)
+		members, voters := slices.Concat(up, down), want
+		if len(members) < want && req.ShardGroup == nil {
+			if voters = len(members); voters > 2 && voters%2 == 0 { // the planner also stops at an odd number
+				voters--
+			}
+		}
+		if len(members) >= voters && len(up) > voters/2 {
+			return members[:max(len(up), voters)], voters, nil
+		}
+		if time.Now().After(deadline) {
+			return nil, 0, status.Errorf(codes.FailedPrecondition,
+				"%d replicas of %s need as many nodes, and %d of them running, but %d nodes can hold one, and %d are "+
+					"running: start the others (see cairn node ls), or ask for fewer replicas",
+				voters, req.Name, voters/2+1, len(members), len(up))
+		}
+		if err := pause(ctx); err != nil {
+			return nil, 0, err
+		}
+	}
+}
+
+// initialRanges returns up to createPage initial descriptors of a keyspace, starting with shard first. Every node derives the same ones. The copies of shards
+// rotate over the nodes, so that all nodes get the same number, and each pair of nodes shares some.
+func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDescriptor) {
+	g := rec.ShardGroup
+	if g == nil {
+		return []*metapb.RangeDescriptor{rec.First}
+	}
+	n := len(g.Nodes)
+	for i := first; i < min(first+createPage, rangeCount(rec)); i++ {
+		d := proto.CloneOf(rec.First)
+		d.RangeId += uint64(i)
+		d.Shard = &metapb.ShardSettings{Group: rec.Name, Acks: g.Acks, Election: g.Election}
+		if i > 0 {
+			d.Start = desc.ShardKey(uint32(i))
+		}
+		if i+1 < rangeCount(rec) {
+			d.End = desc.ShardKey(uint32(i + 1))
+		}
+		stride := 1
+		if n > 1 {
+			stride += i / n % (n - 1)
+		}
+		taken := make(map[uint64]bool, len(d.Replicas))
+		at := i % n
+		for _, r := range d.Replicas {
+			for taken[g.Nodes[at]] {
+				at = (at + 1) % n
+			}
+			r.NodeId = g.Nodes[at]
+			taken[r.NodeId] = true
+			at = (at + stride) % n
+		}
+		out = append(out, d)
+	}
+	return out
+}
+
+// placement is a node's answer to the request to create its replicas.
+type placement struct {
+	node base.NodeID
+	err  error
+}
+
+// errPending stands for the answer of a node that has not answered yet.
+var errPending = errors.New("no answer yet")
+
+// placeReplicas creates the replicas of initialRanges, and returns when a majority of each range exists. It gives
+// slower nodes createGrace more, because a replica that is missing costs a snapshot.
+func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecord, first int) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	ranges, latest, answers := initialRanges(rec, first), map[base.NodeID]error{}, make(chan placement)
+	for _, d := range ranges {
+		for _, r := range d.Replicas {
+			latest[base.NodeID(r.NodeId)] = errPending
+		}
+	}
+	for node := range latest {
+		go m.placeOn(ctx, node, rec, first, answers)
+	}
+	allHaveQuorum := func(counts func(error) bool) bool {
+		return !slices.ContainsFunc(ranges, func(d *metapb.RangeDescriptor) bool {
+			return !desc.HasQuorum(d, func(n base.NodeID) bool { return counts(latest[n]) })
+		})
+	}
+	var grace <-chan time.Time
+	for {
+		var a placement
+		select {
+		case a = <-answers:
+			latest[a.node] = a.err
+		case <-grace:
+			return nil
+		case <-ctx.Done():
+			return status.FromContextError(ctx.Err()).Err()
+		}
+		switch placed := allHaveQuorum(func(err error) bool { return err == nil }); {
+		case placed && !slices.Contains(slices.Collect(maps.Values(latest)), errPending):
+			return nil
+		case placed && grace == nil:
+			grace = time.After(createGrace)
+		case !allHaveQuorum(func(err error) bool { return err == nil || err == errPending || isUnanswered(err) }):
+			return a.err // this answer has made a majority impossible
+		}
+	}
+}
+
+// placeOn asks a node to create its replicas, and sends each answer. It asks again while the node cannot be reached,
+// because it may have just joined.
+func (m *Keyspaces) placeOn(
+	ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int, answers chan<- placement,
+) {
+	for {
+		err := m.cfg.Cluster.CreateReplicas(ctx, node, rec, first)
+		select {
+		case answers <- placement{node, err}:
+		case <-ctx.Done():
+			return
+		}
+		if !isUnanswered(err) || pause(ctx) != nil {
+			return
+		}
+	}
+}
+
+// isUnanswered reports whether a call failed because the node could not be reached in time.
+func isUnanswered(err error) bool {
+	_, unreachable := errors.AsType[*base.NotLeader](err)
+	return unreachable || status.Code(err) == codes.DeadlineExceeded || errors.Is(err, context.DeadlineExceeded)
+}
