@@ -11,8 +11,13 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/server"
 )
 
 // If a node does not answer within noticeAfter, every command prints to stderr what it is waiting for: the ranges without a leader, and which of their
@@ -31,6 +36,7 @@ type waitNotice struct {
 
 	mu         sync.Mutex
 	lastNotice string
+	stale      bool // the node has no quorum, and the user was warned
 }
 
 // noNotice marks the context of the status request that a notice sends itself.
@@ -40,7 +46,30 @@ func (n *waitNotice) unary(ctx context.Context, method string, req, reply any, c
 	if ctx.Value(noNotice{}) == nil {
 		defer n.watch(ctx, cc)()
 	}
-	return invoke(ctx, method, req, reply, cc, opts...)
+	if !server.AnswersStale(method) {
+		return invoke(ctx, method, req, reply, cc, opts...)
+	}
+	return n.orStale(ctx, func(ctx context.Context) error { return invoke(ctx, method, req, reply, cc, opts...) })
+}
+
+// orStale asks a question, and falls back to what the node itself knows if it gets no answer from a quorum.
+func (n *waitNotice) orStale(ctx context.Context, ask func(context.Context) error) error {
+	stale := metadata.AppendToOutgoingContext(ctx, base.StaleHeader, "true")
+	n.mu.Lock()
+	warned := n.stale
+	n.mu.Unlock()
+	if warned {
+		return ask(stale)
+	}
+	err := ask(ctx)
+	if _, silent := errors.AsType[*noResponse](err); silent || status.Code(err) != codes.Unavailable || ask(stale) != nil {
+		return err
+	}
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.stale = true
+	fmt.Fprintf(n.w, "warning: the node at %s reaches no quorum, so this may be out of date: see cairn status\n", n.address)
+	return nil
 }
 
 func (n *waitNotice) stream(ctx context.Context, desc *grpc.StreamDesc, cc *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {

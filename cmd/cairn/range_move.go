@@ -13,6 +13,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/desc"
 )
 
 // subject is what move, transfer and why act on. The commands are written for ranges, and adapt turns them into those for shards.
@@ -97,14 +98,16 @@ transfer it again later, to balance leaders or because of a leader preference (c
 		if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
 			return err
 		}
-		resp, err := cl.TransferRange(ctx, &clusterpb.TransferRangeRequest{RangeId: r, ToNode: n, DryRun: *dry})
+		req := &clusterpb.TransferRangeRequest{RangeId: r, ToNode: n, DryRun: *dry}
+		var resp *clusterpb.TransferRangeResponse
+		var err error
+		if s == shardSubject && !*dry {
+			resp, err = newShardWait(e, cl, out).transfer(ctx, args[0], req)
+		} else {
+			resp, err = cl.TransferRange(ctx, req)
+		}
 		if err != nil {
 			return err
-		}
-		if s == shardSubject && !*dry {
-			if err := awaitLeader(ctx, cl, args[0]); err != nil {
-				return err
-			}
 		}
 		verb := "transferred"
 		if *dry {
@@ -152,9 +155,21 @@ reason why the replica stays.`,
 		if err != nil {
 			return err
 		}
-		return out.explanation(req.RangeId, resp)
+		return out.explanation(req.RangeId, resp, outage(ctx, cl, resp.Explanation.GetRange()))
 	})
 	return c
+}
+
+// outage returns why a shard serves no clients, or "" if it does, or if d is no shard.
+func outage(ctx context.Context, cl clusterpb.ClusterClient, d *metapb.RangeDescriptor) string {
+	if d.GetShard() == nil {
+		return ""
+	}
+	resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: d.Shard.Group, First: desc.ShardNumber(d), Limit: 1})
+	if err != nil || toShardView(resp.Shards[0]).Leader != 0 {
+		return ""
+	}
+	return shardLack(resp.Shards[0])
 }
 
 // requireNodes marks a flag for nodes as required, and sets its completion.
@@ -167,7 +182,8 @@ func requireNodes(c *cobra.Command, e env, flag string) {
 type whyView struct {
 	Range      uint64          `json:"range"`
 	Generation uint64          `json:"generation"`
-	Scheduler  uint64          `json:"scheduler"` // the node that runs the scheduler of the range
+	Scheduler  uint64          `json:"scheduler"` // the node that runs the scheduler of the range; 0: none
+	Outage     string          `json:"outage"`    // why a shard serves no clients; empty: it does
 	Decision   string          `json:"decision"`  // empty: no change
 	Reason     string          `json:"reason"`
 	Goal       string          `json:"goal"`
@@ -194,10 +210,11 @@ type candidateView struct {
 	Against  []string `json:"against"`
 }
 
-func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse) error {
+func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse, outage string) error {
 	x := resp.Explanation
 	v := whyView{Range: id, Generation: x.GetRange().GetGeneration(), Scheduler: resp.Scheduler, Decision: x.GetDecision(), Reason: x.GetReason(), Goal: x.GetGoal(),
 		InProgress: x.GetUnderWay(), Candidates: []candidateView{}, Advice: append([]string{}, x.GetAdvice()...), Stuck: x.GetStuck(), From: x.GetFromNode(), Sieve: []ruleView{}}
+	v.Outage = outage
 	for _, r := range x.GetSieve() {
 		v.Sieve = append(v.Sieve, ruleView{r.Name, r.Text, append([]uint64{}, r.Excluded...)})
 	}
@@ -219,9 +236,16 @@ func (p printer) explanation(id uint64, resp *clusterpb.ExplainRangeResponse) er
 	if x.GetRange().GetShard() != nil {
 		noun = "shard"
 	}
+	scheduler := "none"
+	if v.Scheduler != 0 {
+		scheduler = p.nodes.name(v.Scheduler)
+	}
 	head := [][]string{{noun, fmt.Sprintf("%s, generation %d, on %s", p.location(id, "", 0), v.Generation, p.nodes.list(replicaNodes(x.GetRange())))},
-		{"scheduler", p.nodes.name(v.Scheduler)}, {"decision", decision}, {"reason", orDash(p.nodes.withNames(v.Reason))},
+		{"scheduler", scheduler}, {"decision", decision}, {"reason", orDash(p.nodes.withNames(v.Reason))},
 		{"in progress", cmp.Or(p.nodes.withNames(v.InProgress), "none")}}
+	if v.Outage != "" {
+		head = slices.Insert(head, 1, []string{"outage", p.nodes.withNames(v.Outage)})
+	}
 	if err := p.rows(nil, head); err != nil {
 		return err
 	}

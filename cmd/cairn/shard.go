@@ -95,7 +95,7 @@ is fixed. Change everything else later with cairn policy set --keyspace NAME.`,
 			return out.value(map[string]any{"name": args[0], "shards": *shards, "dry_run": true}, "would create shard group %s with %s\n", args[0], plural(int(*shards), "shard", "shards"))
 		}
 		if *wait {
-			if err := awaitShards(ctx, e, cl, args[0]); err != nil {
+			if err := newShardWait(e, cl, out).complete(ctx, args[0]); err != nil {
 				return err
 			}
 		}

@@ -1,9 +1,15 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"io"
+	"strings"
+	"sync"
 	"time"
+
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 )
@@ -12,60 +18,134 @@ const (
 	// shardPoll is the interval at which commands ask whether shards serve. It is short compared with the promotion of a database server.
 	shardPoll = 50 * time.Millisecond
 	// progressInterval separates the lines that report a wait.
-	progressInterval = 5 * time.Second
+	progressInterval = 2 * time.Second
 )
 
-// awaitShards waits until all shards of a group serve and have all their copies, and reports the progress.
-func awaitShards(ctx context.Context, e env, cl clusterpb.ClusterClient, group string) error {
+// shardWait waits for shards, and reports the reason whenever it changes.
+type shardWait struct {
+	client clusterpb.ClusterClient
+	names  *nodeDirectory
+	w      io.Writer
+
+	reason     string // the latest one
+	reported   string
+	reportedAt time.Time // or the start of the wait
+}
+
+func newShardWait(e env, cl clusterpb.ClusterClient, out printer) *shardWait {
+	return &shardWait{client: cl, names: out.nodes, w: e.err, reportedAt: time.Now()}
+}
+
+// complete waits until all shards of a group serve and have all their copies.
+func (w *shardWait) complete(ctx context.Context, group string) error {
 	req := &clusterpb.ListShardsRequest{Group: group, Limit: ^uint32(0)}
-	var reported time.Time
-	return pollShards(ctx, cl, req, func(resp *clusterpb.ListShardsResponse) bool {
+	return w.poll(ctx, req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
+		total := resp.Group.GetRecord().GetShardGroup().GetShards()
 		for _, st := range resp.Shards {
-			if !isComplete(st) {
-				break
+			if lack := shardLack(st); lack != "" {
+				return fmt.Sprintf("%s (%d of %d shards are ready)", lack, req.First, total), false
 			}
 			req.First++
 		}
-		total := resp.Group.GetRecord().GetShardGroup().GetShards()
-		if req.First < total && time.Since(reported) > progressInterval {
-			reported = time.Now()
-			fmt.Fprintf(e.err, "waiting for %s and its copies (%d of %d shards are ready)\n", shardName(group, req.First), req.First, total)
-		}
-		return req.First >= total
+		return "", req.First >= total
 	})
 }
 
-// isComplete reports whether a shard serves, and all its other copies have caught up.
-func isComplete(st *clusterpb.ShardStatus) bool {
-	v, caughtUp := toShardView(st), 0
-	for _, f := range copyOn(st, v.Leader).GetFollowers() {
-		if f.CaughtUp {
-			caughtUp++
+// transfer hands a shard over, and returns when it serves again.
+func (w *shardWait) transfer(
+	ctx context.Context, name string, req *clusterpb.TransferRangeRequest,
+) (*clusterpb.TransferRangeResponse, error) {
+	reporting, stop := context.WithCancel(ctx)
+	var reporter sync.WaitGroup
+	reporter.Go(func() {
+		select {
+		case <-time.After(progressInterval):
+			_ = w.ledBy(reporting, name, req.ToNode) // only for its reports: the call decides
+		case <-reporting.Done():
 		}
+	})
+	resp, err := w.client.TransferRange(context.WithValue(ctx, noNotice{}, true), req)
+	stop()
+	if reporter.Wait(); err != nil {
+		return nil, err
 	}
-	return v.Leader != 0 && caughtUp >= len(v.Copies)-1
+	return resp, w.ledBy(ctx, name, 0)
 }
 
-// awaitLeader waits until a shard serves. A database may need some time after Cairn has chosen the leader.
-func awaitLeader(ctx context.Context, cl clusterpb.ClusterClient, name string) error {
+// ledBy waits until a shard serves on a node. A database may need some time after Cairn has chosen the leader.
+// If node is 0, any leader will do.
+func (w *shardWait) ledBy(ctx context.Context, name string, node uint64) error {
 	group, n, err := parseShard(name)
 	if err != nil {
 		return err
 	}
-	return pollShards(ctx, cl, &clusterpb.ListShardsRequest{Group: group, First: n, Limit: 1}, func(resp *clusterpb.ListShardsResponse) bool {
-		return toShardView(resp.Shards[0]).Leader != 0
+	req := &clusterpb.ListShardsRequest{Group: group, First: n, Limit: 1}
+	return w.poll(ctx, req, func(resp *clusterpb.ListShardsResponse) (string, bool) {
+		leader := toShardView(resp.Shards[0]).Leader
+		if leader != 0 && (node == 0 || leader == node) {
+			return "", true
+		}
+		return cmp.Or(shardLack(resp.Shards[0]), fmt.Sprintf("n%d has not handed over yet", leader)), false
 	})
 }
 
-func pollShards(ctx context.Context, cl clusterpb.ClusterClient, req *clusterpb.ListShardsRequest, done func(*clusterpb.ListShardsResponse) bool) error {
+// poll lists shards until check reports that the wait is over. Otherwise check returns the reason, or "" if unknown.
+func (w *shardWait) poll(
+	ctx context.Context, req *clusterpb.ListShardsRequest, check func(*clusterpb.ListShardsResponse) (string, bool),
+) error {
 	for {
-		if resp, err := cl.ListShards(ctx, req); err == nil && done(resp) {
-			return nil
+		resp, err := w.client.ListShards(context.WithValue(ctx, noNotice{}, true), req)
+		if err == nil {
+			reason, done := check(resp)
+			if done {
+				return nil
+			}
+			w.reason = cmp.Or(reason, w.reason)
+		} else if ctx.Err() == nil {
+			w.reason = status.Convert(err).Message()
+		}
+		name := shardName(req.Group, req.First)
+		if w.reason != w.reported && time.Since(w.reportedAt) > progressInterval {
+			w.reported, w.reportedAt = w.reason, time.Now()
+			fmt.Fprintf(w.w, "waiting for %s: %s\n", name, w.names.withNames(w.reason))
 		}
 		select {
 		case <-time.After(shardPoll):
 		case <-ctx.Done():
-			return fmt.Errorf("the shard is not ready yet: see cairn shard show %s", shardName(req.Group, req.First))
+			return fmt.Errorf("%s is not ready yet: %s: see cairn shard show %[1]s", name, cmp.Or(w.reason, "no answer"))
 		}
 	}
+}
+
+// shardLack returns why a shard does not serve, or why one of its copies has not caught up. It returns "" if the shard
+// is complete. Nodes appear as ids.
+func shardLack(st *clusterpb.ShardStatus) string {
+	v := toShardView(st)
+	var reasons, silent []string
+	switch {
+	case st.Descriptor_ == nil:
+		return "no node reports a copy"
+	case v.Leader == 0 && 2*len(st.Copies) <= len(v.Copies):
+		reasons = append(reasons, fmt.Sprintf("no majority: %d of %d copies are reachable", len(st.Copies), len(v.Copies)))
+	case v.Leader == 0:
+		reasons = append(reasons, v.State)
+	}
+	for _, r := range st.Descriptor_.Replicas {
+		report := copyOn(st, r.NodeId)
+		switch c := toCopyView(r, report, copyOn(st, v.Leader)); {
+		case c.Node == v.Leader && c.Waiting == "", c.State == "caught up":
+		case report == nil:
+			silent = append(silent, fmt.Sprint("n", c.Node))
+		case c.Waiting != "":
+			reasons = append(reasons, fmt.Sprintf("n%d: %s", c.Node, oneLine(c.Waiting)))
+		case v.Leader != 0 && c.Lag != nil:
+			reasons = append(reasons, fmt.Sprintf("n%d lacks %s", c.Node, byteCount(*c.Lag)))
+		case v.Leader != 0:
+			reasons = append(reasons, fmt.Sprintf("n%d does not follow the leader yet", c.Node))
+		}
+	}
+	if len(silent) > 0 {
+		reasons = append(reasons, "no answer from "+strings.Join(silent, ", "))
+	}
+	return strings.Join(reasons, "; ")
 }

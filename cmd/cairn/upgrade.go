@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -64,6 +65,8 @@ func newUpgradeStatus(e env) *cobra.Command {
 		}
 		next := "going back is possible; not ready to finalize: "
 		switch final, err := cl.FinalizeUpgrade(ctx, &clusterpb.FinalizeUpgradeRequest{DryRun: true}); {
+		case status.Code(err) == codes.Unavailable:
+			next = "without a quorum, it is unknown whether an upgrade can be finalized"
 		case err != nil:
 			next += out.nodes.withNames(status.Convert(err).Message())
 		case final.Version == cluster.Version:

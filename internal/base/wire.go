@@ -9,6 +9,8 @@ const (
 	RouteHeader = "cairn-route"
 	// RouteTrailer contains a clusterpb.Route.
 	RouteTrailer = "cairn-route-bin"
+	// StaleHeader, with any value, lets a node answer an operator's question from its own replicas, without a quorum.
+	StaleHeader = "cairn-stale"
 )
 
 // Key prefixes of the records in `sys` that clients read.

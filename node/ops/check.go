@@ -293,5 +293,8 @@ func (m *Manager) MayTransfer(ctx context.Context, id base.RangeID, to base.Node
 	case node.Draining:
 		return nil, refuse(fmt.Sprintf("%s is draining and must not lead ranges", to), fmt.Sprintf("run cairn node uncordon %s, or choose another node", to))
 	}
+	if m.leaderships(ctx, []uint64{uint64(to)}, false)[uint64(to)].Silent != "" {
+		return nil, refuse(fmt.Sprintf("%s does not respond", to), "check it with cairn status, or choose another node")
+	}
 	return d, checkShardTargets(d, r.nodes, uint64(to))
 }

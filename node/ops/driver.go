@@ -15,6 +15,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/operation"
 	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/meta/scheduler"
+	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/systable"
 )
 
@@ -311,13 +313,26 @@ func (m *Manager) delayReason(ctx context.Context, id uint64) string {
 }
 
 // Explain returns what the range's scheduler would decide now, and the scheduler's node. See allocator.Explain for from.
+// The range needs no leader. If ctx allows stale reads, this node runs the planner itself, and returns node 0.
 func (m *Manager) Explain(ctx context.Context, id base.RangeID, from base.NodeID) (*metapb.Explanation, base.NodeID, error) {
-	d, err := m.FindRange(ctx, id)
+	d, err := m.findIndexed(ctx, id)
+	switch {
+	case err != nil:
+		return nil, 0, err
+	case d == nil:
+		return nil, 0, noRange(id)
+	case !router.StaleAllowed(ctx):
+		return m.cfg.Cluster.Explain(ctx, d, from)
+	}
+	r, err := m.read(ctx)
 	if err != nil {
 		return nil, 0, err
 	}
-	if d == nil {
-		return nil, 0, noRange(id)
+	c, err := m.sample(ctx, r)
+	if err != nil {
+		return nil, 0, err
 	}
-	return m.cfg.Cluster.Explain(ctx, d, from)
+	x := scheduler.Explain(c.snapshot(), d, from)
+	x.Advice = append(x.Advice, "nothing moves while the index has no quorum: start the nodes that cairn status names")
+	return x, 0, nil
 }

@@ -3,12 +3,15 @@ package ops
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/systable"
 )
 
@@ -61,33 +64,80 @@ func (m *Manager) page(ctx context.Context, index base.KeyspaceID, req *pb.Range
 }
 
 // FindRange finds a range by id, and returns its current descriptor from the range itself; nil if it does not exist.
+// If most of the range's nodes are down, the error is a *base.Refused that names them.
 func (m *Manager) FindRange(ctx context.Context, id base.RangeID) (*metapb.RangeDescriptor, error) {
-	if id >= base.FirstFreeID { // the ranges of a shard group have consecutive ids, which saves a scan of a large index
-		records, _ := systable.Keyspaces(ctx, systable.Serializable(m.cfg.Cluster)) // the scan below does not need them
-		for _, k := range records {
-			if n := uint64(id) - k.First.GetRangeId(); n < uint64(k.ShardGroup.GetShards()) && k.State == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE {
-				return m.cfg.Cluster.Descriptor(ctx, base.KeyspaceID(k.KeyspaceId), desc.ShardKey(uint32(n)))
-			}
-		}
+	indexed, err := m.findIndexed(ctx, id)
+	if err != nil || indexed == nil {
+		return nil, err
 	}
-	var found *metapb.RangeDescriptor
-	err := m.eachRange(ctx, func(d *metapb.RangeDescriptor) bool {
+	ks := base.KeyspaceID(indexed.KeyspaceId)
+	briefly, cancel := context.WithTimeout(ctx, leaderPatience)
+	defer cancel()
+	now, err := m.cfg.Cluster.Descriptor(briefly, ks, indexed.Start)
+	if err != nil {
+		if err := m.checkQuorum(ctx, indexed); err != nil {
+			return nil, err
+		}
+		now, err = m.cfg.Cluster.Descriptor(ctx, ks, indexed.Start)
+	}
+	if err != nil || now.RangeId != indexed.RangeId { // the range may have been merged since
+		return nil, err
+	}
+	return now, nil
+}
+
+// findIndexed returns the descriptor of a range from the index, or nil. It works while the range has no leader.
+func (m *Manager) findIndexed(ctx context.Context, id base.RangeID) (found *metapb.RangeDescriptor, err error) {
+	if d := m.findShard(ctx, id); d != nil {
+		return d, nil
+	}
+	err = m.eachRange(ctx, func(d *metapb.RangeDescriptor) bool {
 		if base.RangeID(d.RangeId) == id {
 			found = d
 		}
 		return found == nil
 	})
-	if err != nil || found == nil {
-		return nil, err
+	return found, err
+}
+
+// findShard saves the scan of a large index if id is a shard, because the ranges of a group have consecutive ids.
+// It returns nil after any error.
+func (m *Manager) findShard(ctx context.Context, id base.RangeID) *metapb.RangeDescriptor {
+	if id < base.FirstFreeID {
+		return nil
 	}
-	now, err := m.cfg.Cluster.Descriptor(ctx, base.KeyspaceID(found.KeyspaceId), found.Start)
-	if err != nil {
-		return nil, err
+	records, _ := systable.Keyspaces(ctx, systable.Serializable(m.cfg.Cluster))
+	for _, k := range records {
+		n := uint64(id) - k.First.GetRangeId()
+		if n >= uint64(k.ShardGroup.GetShards()) {
+			continue
+		}
+		start, end := route.IndexSpan(base.KeyspaceID(k.KeyspaceId), desc.ShardKey(uint32(n)))
+		req := &pb.RangeRequest{Key: start, RangeEnd: end, Limit: 1, Serializable: true}
+		if resp, _ := m.page(ctx, base.KeyspaceMeta, req); len(resp.GetKvs()) > 0 {
+			if d, err := desc.Decode(resp.Kvs[0].Value); err == nil && base.RangeID(d.RangeId) == id {
+				return d
+			}
+		}
 	}
-	if now.RangeId != found.RangeId { // merged since
-		return nil, nil
+	return nil
+}
+
+// checkQuorum returns a *base.Refused if too few nodes of a range answer for it to elect a leader.
+func (m *Manager) checkQuorum(ctx context.Context, d *metapb.RangeDescriptor) error {
+	var nodes []uint64
+	for _, r := range d.Replicas {
+		nodes = append(nodes, r.NodeId)
 	}
-	return now, nil
+	answers := m.leaderships(ctx, nodes, false)
+	silent := slices.DeleteFunc(nodes, func(n uint64) bool { return answers[n].Silent == "" })
+	if ctx.Err() != nil || desc.HasQuorum(d, func(n base.NodeID) bool { return !slices.Contains(silent, uint64(n)) }) {
+		return ctx.Err()
+	}
+	return refuse(
+		fmt.Sprintf("%s has no leader, and no majority to elect one: no answer from %s",
+			base.RangeID(d.RangeId), operation.FormatNodes(silent)),
+		"start those nodes; if they are lost, see cairn recover --help")
 }
 
 func noRange(id base.RangeID) error {

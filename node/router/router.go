@@ -211,6 +211,10 @@ func (r *Router) encode(cmd *kvpb.Command) ([]byte, error) {
 // Range reads keys of one range, or a consistent snapshot of several ranges (multirange.go).
 func (r *Router) Range(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {
 	out := &pb.RangeResponse{}
+	if ks < base.KeyspaceDefault && StaleAllowed(ctx) {
+		req = proto.CloneOf(req)
+		req.Serializable = true
+	}
 	if req.Serializable {
 		if id, ok := r.localRange(ks, req.Key); ok {
 			var moved *base.RangeMoved

@@ -265,6 +265,11 @@ func (r *Router) readIndex(ctx context.Context, q *route.IndexRead) ([]*metapb.R
 
 // Descriptor returns the descriptor of the range that holds a key, from a replica that has applied everything committed.
 func (r *Router) Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error) {
+	if ks < base.KeyspaceDefault && StaleAllowed(ctx) {
+		if d := r.routes.find(ks, key); d != nil {
+			return d, nil
+		}
+	}
 	var out *metapb.RangeDescriptor
 	err := r.each(ctx, ks, key, func(to target) error {
 		out = &metapb.RangeDescriptor{} // new for each attempt, because the previous one may be referenced by the cache or a replica

@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/node/router"
 )
 
 // openMethod reports whether a node answers method before it has joined a cluster: identity, health, and the calls to form one.
@@ -71,7 +72,7 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 			return err
 		}
 	}
-	if !fencedMethod(method) {
+	if !fencedMethod(method) || wantsStale(ctx, method) {
 		return nil
 	}
 	err := s.services.node().Members.MayServe()
@@ -176,6 +177,9 @@ func (s *Server) handle(ctx context.Context, pass *auth.Pass, handler grpc.Unary
 		if err := s.checkLeader(ctx, req); err != nil {
 			return nil, err
 		}
+	}
+	if wantsStale(ctx, method) {
+		ctx = router.AllowStale(ctx)
 	}
 	if waitsForClients(method) {
 		var release func()

@@ -53,7 +53,7 @@ func (o *opsNode) Descriptor(context.Context, base.KeyspaceID, []byte) (*metapb.
 	return descriptor(5, 12, 13), nil
 }
 func (o *opsNode) NodeStatus(context.Context, base.NodeID, bool) (*clusterpb.NodeStatusResponse, error) {
-	return nil, base.ErrStopped
+	return &clusterpb.NodeStatusResponse{}, nil
 }
 func (o *opsNode) Report(context.Context, base.NodeID, *rangepb.ReportRequest) (*rangepb.ReportResponse, error) {
 	return nil, base.ErrStopped

@@ -1,0 +1,64 @@
+package main
+
+import (
+	"context"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+)
+
+// stuckShard is a cluster whose only shard is led by n1. Its copy on n2 cannot follow, and a transfer never ends.
+type stuckShard struct{ clusterpb.ClusterClient }
+
+func (stuckShard) ListShards(
+	context.Context, *clusterpb.ListShardsRequest, ...grpc.CallOption,
+) (*clusterpb.ListShardsResponse, error) {
+	group := &metapb.KeyspaceRecord{ShardGroup: &metapb.ShardGroup{Shards: 1}}
+	shard := &clusterpb.ShardStatus{
+		Descriptor_: &metapb.RangeDescriptor{
+			Replicas:    []*metapb.Replica{{ReplicaId: 1, NodeId: 1}, {ReplicaId: 2, NodeId: 2}},
+			ShardLeader: &metapb.ShardLeader{ReplicaId: 1, NodeId: 1},
+		},
+		Copies: []*clusterpb.CopyStatus{{NodeId: 1, Serves: true}, {NodeId: 2, Waiting: "disk full"}},
+	}
+	return &clusterpb.ListShardsResponse{
+		Group:  &clusterpb.ShardGroupStatus{Record: group},
+		Shards: []*clusterpb.ShardStatus{shard},
+	}, nil
+}
+
+func (stuckShard) TransferRange(
+	ctx context.Context, _ *clusterpb.TransferRangeRequest, _ ...grpc.CallOption,
+) (*clusterpb.TransferRangeResponse, error) {
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+func TestShardWaitReportsItsReasonOnce(t *testing.T) {
+	for want, wait := range map[string]func(context.Context, *shardWait) error{
+		"waiting for orders/0: db2: disk full (0 of 1 shards are ready)\n": func(ctx context.Context, w *shardWait) error {
+			return w.complete(ctx, "orders")
+		},
+		"waiting for orders/0: db2: disk full\n": func(ctx context.Context, w *shardWait) error {
+			_, err := w.transfer(ctx, "orders/0", &clusterpb.TransferRangeRequest{ToNode: 2})
+			return err
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			var got strings.Builder
+			names := directoryOf([]*metapb.NodeRecord{{NodeId: 2, Name: "db2"}})
+			err := wait(ctx, newShardWait(env{err: &got}, stuckShard{}, printer{nodes: names}))
+			if err == nil || got.String() != want {
+				t.Errorf("got %q, error %v; want %q, and an error", &got, err, want)
+			}
+		})
+	}
+}
