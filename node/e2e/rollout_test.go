@@ -55,7 +55,6 @@ type traffic struct {
 	wg      sync.WaitGroup
 	acked   []int // by client: number of its keys
 	failed  atomic.Int64
-	allowed atomic.Int64              // number of requests that may fail
 	excused atomic.Int64              // failures right after a freeze
 	thawed  atomic.Pointer[time.Time] // end of the last freeze
 	get     func(ctx context.Context, key string) (string, error)
@@ -140,8 +139,8 @@ func (l *traffic) end() {
 	}
 	l.wg.Wait()
 	l.t.Logf("%d acknowledged writes read back, %d failed requests, and %d after a freeze of the machine", total.Load(), l.failed.Load(), l.excused.Load())
-	if l.failed.Load() > l.allowed.Load() {
-		l.t.Errorf("%d requests failed, want at most %d", l.failed.Load(), l.allowed.Load())
+	if l.failed.Load() > 0 {
+		l.t.Errorf("%d requests failed, want none", l.failed.Load())
 	}
 	if total.Load() == 0 {
 		l.t.Error("no write was acknowledged")
