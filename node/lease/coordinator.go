@@ -38,7 +38,7 @@ type Executor interface {
 	// Descriptor returns the range's own descriptor.
 	Descriptor(key []byte) (*metapb.RangeDescriptor, error)
 	// AllowsTxns reports whether the cluster version allows transactions over several ranges.
-	AllowsTxns() bool
+	AllowsTxns() (bool, error)
 	// DetachAll runs txn.Detach.
 	DetachAll(*kvpb.LeaseRecord) (revision int64, err error)
 }
@@ -102,7 +102,10 @@ func (c Coordinator) End(ending *kvpb.LeaseRevokeResponse) (revision int64, err 
 // detachAll deletes the keys of a lease at one revision: by one command if they lie in one range, as they usually do, and otherwise by a transaction.
 // If that is not possible, it deletes them range by range.
 func (c Coordinator) detachAll(l *kvpb.LeaseRecord, anchorEmpty bool) (revision int64, err error) {
-	atomic := c.AllowsTxns()
+	atomic, err := c.AllowsTxns()
+	if err != nil {
+		return 0, err
+	}
 	if atomic && len(l.Spans) == 1 && anchorEmpty {
 		resp, err := c.detachRange(l, l.Spans[0].Start, l.Spans[0])
 		if _, several := errors.AsType[*base.SeveralRanges](err); !several {

@@ -89,7 +89,7 @@ func (s steps) Descriptor(key []byte) (*metapb.RangeDescriptor, error) {
 }
 
 // AllowsTxns implements Executor.
-func (s steps) AllowsTxns() bool { return s.l.router.AllowsTxns(s.ctx) }
+func (s steps) AllowsTxns() (bool, error) { return s.l.router.AllowsTxns(s.ctx) }
 
 // DetachAll implements Executor.
 func (s steps) DetachAll(l *kvpb.LeaseRecord) (int64, error) {

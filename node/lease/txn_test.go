@@ -63,6 +63,30 @@ func TestLeaseEndWaitsForClusterVersion(t *testing.T) {
 	c.requireDeletedTogether(keys)
 }
 
+// A node that cannot read the cluster version must not take it for an old one, and delete the keys range by range.
+func TestLeaseEndFailsIfClusterVersionIsUnreadable(t *testing.T) {
+	c := newCluster(t, 2, 4)
+	id, keys := anchoredIn(1, 7), []string{"0a", "1a", "2a"}
+	c.grant(id, 60)
+	for _, key := range keys {
+		must(t, c.put(2, key, id))
+	}
+	c.Intercept(func(m routertest.Message) routertest.Fate {
+		for _, q := range m.Requests {
+			if base.RangeID(q.RangeId) == base.RangeSys {
+				q.Body = []byte{0xff} // fails at once, where a range without a leader would take seconds
+			}
+		}
+		return routertest.Deliver
+	})
+	if _, err := c.leases[2].Revoke(c.Context(), sharded, id); err == nil {
+		t.Error("Revoke: got no error")
+	}
+	if got := c.keys(); !slices.Equal(got, keys) {
+		t.Errorf("keys = %s, want %s", got, keys)
+	}
+}
+
 func (c *cluster) requireDeletedTogether(keys []string) {
 	c.t.Helper()
 	revisions := map[int64]bool{}

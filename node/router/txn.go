@@ -1,6 +1,7 @@
 package router
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"sync"
@@ -31,31 +32,37 @@ func (r *Router) exceeds(cmd *kvpb.Command, first *metapb.RangeDescriptor) bool 
 	return txn.Supports(cmd) && base.KeyspaceID(first.GetKeyspaceId()) >= base.KeyspaceDefault && r.store.AllowsTxns() && txn.Exceeds(cmd, first)
 }
 
-// needsCoordinator reports whether a transaction that one range has refused must run as a transaction over several.
-func (r *Router) needsCoordinator(ctx context.Context, ks base.KeyspaceID, refusal error) bool {
+// needsCoordinator reports whether a transaction that one range has refused must run as a transaction over several. If
+// not, it returns the error for the client.
+func (r *Router) needsCoordinator(ctx context.Context, ks base.KeyspaceID, refusal error) (bool, error) {
 	if refusal == nil || ks < base.KeyspaceDefault {
-		return false
+		return false, refusal
 	}
 	if _, several := errors.AsType[*base.SeveralRanges](refusal); several {
-		return r.AllowsTxns(ctx)
+		allowed, err := r.AllowsTxns(ctx)
+		return allowed, cmp.Or(err, refusal)
 	}
-	return r.store.AllowsTxns() && r.mayBeBehind(ctx, ks, refusal)
+	return r.store.AllowsTxns() && r.mayBeBehind(ctx, ks, refusal), refusal
 }
 
 // AllowsTxns reports whether the cluster version allows transactions over several ranges. It waits if only this node lacks the version, which it learns from
-// its next heartbeat after it has joined or the upgrade was finalized.
-func (r *Router) AllowsTxns(ctx context.Context) bool {
-	if !r.store.AllowsTxns() && systable.RequireVersion(ctx, r, base.VersionTransactions) != nil {
-		return false
+// its next heartbeat after it has joined or the upgrade was finalized. It returns an error if it cannot find out.
+func (r *Router) AllowsTxns(ctx context.Context) (bool, error) {
+	if r.store.AllowsTxns() {
+		return true, nil
+	}
+	version, err := systable.ClusterVersion(ctx, r)
+	if err != nil || version.Less(base.VersionTransactions) {
+		return false, err
 	}
 	for !r.store.AllowsTxns() {
 		select {
 		case <-time.After(versionPoll):
 		case <-ctx.Done():
-			return false
+			return false, ctx.Err()
 		}
 	}
-	return true
+	return true, nil
 }
 
 // coordinate runs a transaction on a goroutine that outlives ctx, so that a client that goes away leaves no locks behind.

@@ -68,9 +68,18 @@ func ClusterVersionKey() []byte { return []byte("cluster/version") }
 
 // RequireVersion returns a *base.Refused unless the cluster has reached a version gate. The version never decreases, so the result stays valid.
 func RequireVersion(ctx context.Context, r Reader, gate base.Version) error {
-	kv, err := Get(ctx, r, ClusterVersionKey())
+	version, err := ClusterVersion(ctx, r)
 	if err != nil {
 		return err
 	}
-	return base.ClusterVersion(string(kv.Value)).Require(gate)
+	return version.Require(gate)
+}
+
+// ClusterVersion returns the version at which the cluster was last finalized.
+func ClusterVersion(ctx context.Context, r Reader) (base.Version, error) {
+	kv, err := Get(ctx, r, ClusterVersionKey())
+	if err != nil {
+		return base.Version{}, err
+	}
+	return base.ClusterVersion(string(kv.Value)), nil
 }
