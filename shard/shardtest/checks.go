@@ -20,6 +20,8 @@ var checks = []struct {
 	{"CopyMoves", copyMoves},
 	{"ConfirmChangesQuorum", confirmChangesQuorum},
 	{"LostCopyDoesNotUnderstate", lostCopyDoesNotUnderstate},
+	{"DroppedFollowerDoesNotAcknowledge", droppedFollowerDoesNotAcknowledge},
+	{"DroppedLeaderGetsNoAcknowledgement", droppedLeaderGetsNoAcknowledgement},
 }
 
 func lowerEpochsAreRefused(g *group) {
@@ -60,7 +62,7 @@ func fencedFollowerDoesNotAcknowledge(g *group) {
 	g.put("a")
 	fenced := g.fence(g.b, g.epoch+1)
 	g.mustNotPut("b", "after its only follower was fenced")
-	ctx, cancel := context.WithTimeout(g.ctx, refusalWait)
+	ctx, cancel := context.WithTimeout(g.ctx, g.refusalWait)
 	defer cancel()
 	if got, err := g.a.Get(ctx, id, "b"); err == nil && got != "" {
 		g.Fatalf("a read returned a write that no majority has")
@@ -177,7 +179,7 @@ func confirmChangesQuorum(g *group) {
 	g.put("b")
 	g.fence(g.d, g.epoch+1)
 	g.mustNotPut("c", "without a majority of the new voters")
-	ctx, cancel := context.WithTimeout(g.ctx, refusalWait)
+	ctx, cancel := context.WithTimeout(g.ctx, g.refusalWait)
 	defer cancel()
 	_ = g.a.Confirm(ctx, late) // it may fail, or do nothing
 	g.mustNotPut("d", "by the members of a late Confirm with a lower Generation")
@@ -206,4 +208,34 @@ func lostCopyDoesNotUnderstate(g *group) {
 	g.yield(g.b)
 	g.elect(g.b, g.c)
 	g.want("a", "a")
+}
+
+// droppedFollowerDoesNotAcknowledge checks that a leader compares Copy.GroupID. Node b has missed the drop of its
+// group.
+func droppedFollowerDoesNotAcknowledge(g *group) {
+	g.elect(g.a, g.b)
+	old := g.goal(g.b)
+	g.stop(g.b)
+	g.recreate(g.a)
+	g.fence(g.a, g.epoch)
+	g.follow(g.c)
+	g.must("Lead", g.a, g.lead(g.ctx))
+	g.put("a")
+	g.fence(g.c, g.epoch+1)
+	g.restart(g.b)
+	_ = g.b.Follow(g.ctx, old) // it may notice that its leader belongs to another group
+	g.mustNotPut("b", "that only a follower of a dropped group can have: compare Copy.GroupID")
+}
+
+// droppedLeaderGetsNoAcknowledgement checks the other direction. Node a has missed the drop, and still leads the old
+// group. It is also the leader of the new group, and its follower b has learned that first.
+func droppedLeaderGetsNoAcknowledgement(g *group) {
+	g.elect(g.a, g.b)
+	g.put("a")
+	g.recreate(g.b)
+	_ = g.b.Follow(g.ctx, g.goal(g.b)) // it may notice that its leader belongs to another group
+	g.mustNotPut("b", "of a dropped group, with a follower of the new group: compare Copy.GroupID")
+	if s, _ := g.status(g.b); s.Held.Position != (shard.Position{}) {
+		g.Fatalf("a new copy is at %+v, with records of a dropped group: compare Copy.GroupID", s.Held.Position)
+	}
 }

@@ -22,6 +22,9 @@ type group struct {
 	open       func(string, net.Listener) (Database, error)
 	a, b, c, d *node
 
+	refusalWait time.Duration
+
+	groupID    uint64
 	members    []*node
 	generation uint64
 	epoch      shard.Epoch
@@ -39,7 +42,7 @@ type node struct {
 func newGroup(t testing.TB, open func(string, net.Listener) (Database, error)) *group {
 	ctx, cancel := context.WithTimeout(t.Context(), checkTimeout)
 	t.Cleanup(cancel)
-	g := &group{TB: t, ctx: ctx, open: open, generation: 1, epoch: 5}
+	g := &group{TB: t, ctx: ctx, open: open, refusalWait: refusalWait, groupID: 1, generation: 1, epoch: 5}
 	var nodes []*node
 	for i, name := range []string{"a", "b", "c", "d"} {
 		n := &node{name: name, dir: t.TempDir(), Member: shard.Member{Replica: uint64(i + 1), Node: uint64(i + 11), Endpoint: freeport.Address(t), Voter: i < 3}}
@@ -59,7 +62,7 @@ func (g *group) must(call string, n *node, err error) {
 
 // mustNot fails the test with the message if f succeeds. f may fail, or wait until its context ends.
 func (g *group) mustNot(message string, f func(context.Context) error) {
-	ctx, cancel := context.WithTimeout(g.ctx, refusalWait)
+	ctx, cancel := context.WithTimeout(g.ctx, g.refusalWait)
 	defer cancel()
 	if g.Helper(); f(ctx) == nil {
 		g.Fatalf("%s", message)
@@ -92,7 +95,8 @@ func (g *group) restart(n *node) {
 func (g *group) goal(n *node) shard.Copy {
 	epoch, leads := g.epoch, n == g.leader
 	c := shard.Copy{
-		Group: "shardtest", GroupID: 1, ID: id, Replica: n.Replica, Epoch: epoch, History: uint64(epoch), Leader: g.leader.Member, Generation: g.generation,
+		Group: "shardtest", GroupID: g.groupID, ID: id, Replica: n.Replica,
+		Epoch: epoch, History: uint64(epoch), Leader: g.leader.Member, Generation: g.generation,
 		Leads: func() bool { return leads && g.lease.Load() == uint64(epoch) }, Notify: func() {},
 	}
 	for _, m := range g.members {
@@ -117,6 +121,15 @@ func (g *group) elect(leader *node, followers ...*node) {
 	g.Helper()
 	g.begin(leader, followers...)
 	g.must("Lead", leader, g.lead(g.ctx))
+}
+
+// recreate drops the group, and creates one with the same name, members and epoch. The other nodes miss both.
+func (g *group) recreate(reached ...*node) {
+	g.Helper()
+	for _, n := range reached {
+		g.must("Drop", n, n.Drop(g.ctx, id))
+	}
+	g.groupID++
 }
 
 func (g *group) lead(ctx context.Context) error {

@@ -62,12 +62,18 @@ func (s sample) Fence(ctx context.Context, id shard.ID, e shard.Epoch) (shard.He
 
 func (s sample) Follow(ctx context.Context, c shard.Copy) error {
 	c.Lost = c.Lost && s.flaw != "ignores Lost"
+	if s.flaw == "ignores GroupID" {
+		c.GroupID = 1
+	}
 	return s.DB.Follow(ctx, c)
 }
 
 func (s sample) Lead(ctx context.Context, c shard.Copy) error {
 	if s.flaw == "ignores the lease" {
 		c.Leads = func() bool { return true }
+	}
+	if s.flaw == "ignores GroupID" {
+		c.GroupID = 1
 	}
 	return s.DB.Lead(ctx, c)
 }
@@ -106,6 +112,14 @@ func (f *failure) Fatalf(format string, args ...any) {
 	runtime.Goexit()
 }
 
+// patiently gives the calls that must not succeed all the time of the check, so that a flaw is found on any machine.
+func patiently(check func(*group)) func(*group) {
+	return func(g *group) {
+		g.refusalWait = checkTimeout
+		check(g)
+	}
+}
+
 // The flaws are those whose detection does not depend on the speed of the machine.
 func TestChecksFindFlaws(t *testing.T) {
 	for _, c := range []struct {
@@ -119,6 +133,8 @@ func TestChecksFindFlaws(t *testing.T) {
 		{"does not drop", copyMoves, "Status after Drop"},
 		{"ignores Confirm", confirmChangesQuorum, "Confirm returned before"},
 		{"yields at once", yieldWaitsForSuccessor, "Yield returned before"},
+		{"ignores GroupID", patiently(droppedFollowerDoesNotAcknowledge), "of a dropped group"},
+		{"ignores GroupID", patiently(droppedLeaderGetsNoAcknowledgement), "of a dropped group"},
 	} {
 		t.Run(c.flaw, func(t *testing.T) {
 			f, done := &failure{TB: t}, make(chan struct{})
