@@ -3167,6 +3167,7 @@ type QueryLeasesRequest struct {
 	// With keep_alive: if all of the leases are ending, wait until one of them has ended, for at most LeaseAwait (node/lease).
 	AwaitEnd      bool   `protobuf:"varint,8,opt,name=await_end,json=awaitEnd,proto3" json:"await_end,omitempty"`
 	RangeId       uint64 `protobuf:"varint,9,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
+	Attachments   bool   `protobuf:"varint,10,opt,name=attachments,proto3" json:"attachments,omitempty"` // list the range's attachments; start and from are used as with list
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3264,6 +3265,13 @@ func (x *QueryLeasesRequest) GetRangeId() uint64 {
 	return 0
 }
 
+func (x *QueryLeasesRequest) GetAttachments() bool {
+	if x != nil {
+		return x.Attachments
+	}
+	return false
+}
+
 type QueryLeasesResponse struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
 	KeptTtl          []int64                `protobuf:"varint,1,rep,packed,name=kept_ttl,json=keptTtl,proto3" json:"kept_ttl,omitempty"`                     // for each lease in keep_alive, its TTL in seconds; 0: it does not exist, or is ending
@@ -3276,8 +3284,9 @@ type QueryLeasesResponse struct {
 	Next             []byte                 `protobuf:"bytes,8,opt,name=next,proto3" json:"next,omitempty"`                                                  // for list or keys_of: start of the next page; empty: this is the last page of the range
 	// Indexes in keep_alive of leases that have expired but not ended, so that their keys may still be readable. The client must not be told that such
 	// a lease is gone before it has ended.
-	Ending        []uint32 `protobuf:"varint,9,rep,packed,name=ending,proto3" json:"ending,omitempty"`
-	LeftMicros    []int64  `protobuf:"varint,10,rep,packed,name=left_micros,json=leftMicros,proto3" json:"left_micros,omitempty"` // for each lease in `leases`, the time until it expires
+	Ending        []uint32          `protobuf:"varint,9,rep,packed,name=ending,proto3" json:"ending,omitempty"`
+	LeftMicros    []int64           `protobuf:"varint,10,rep,packed,name=left_micros,json=leftMicros,proto3" json:"left_micros,omitempty"` // for each lease in `leases`, the time until it expires
+	Attachments   *LeaseAttachments `protobuf:"bytes,11,opt,name=attachments,proto3" json:"attachments,omitempty"`                         // for attachments; nodes before 0.3 do not set it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3378,6 +3387,59 @@ func (x *QueryLeasesResponse) GetEnding() []uint32 {
 func (x *QueryLeasesResponse) GetLeftMicros() []int64 {
 	if x != nil {
 		return x.LeftMicros
+	}
+	return nil
+}
+
+func (x *QueryLeasesResponse) GetAttachments() *LeaseAttachments {
+	if x != nil {
+		return x.Attachments
+	}
+	return nil
+}
+
+// LeaseAttachments is a page of the attachments of a range.
+type LeaseAttachments struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Each record has the id of a lease, and the grant number and spans of its attachment.
+	Leases        []*kvpb.LeaseRecord `protobuf:"bytes,1,rep,name=leases,proto3" json:"leases,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseAttachments) Reset() {
+	*x = LeaseAttachments{}
+	mi := &file_api_rangepb_range_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseAttachments) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseAttachments) ProtoMessage() {}
+
+func (x *LeaseAttachments) ProtoReflect() protoreflect.Message {
+	mi := &file_api_rangepb_range_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseAttachments.ProtoReflect.Descriptor instead.
+func (*LeaseAttachments) Descriptor() ([]byte, []int) {
+	return file_api_rangepb_range_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *LeaseAttachments) GetLeases() []*kvpb.LeaseRecord {
+	if x != nil {
+		return x.Leases
 	}
 	return nil
 }
@@ -3640,7 +3702,7 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"generation\x12\x19\n" +
 	"\bnext_sub\x18\t \x01(\rR\anextSub\x12\x19\n" +
 	"\bnext_key\x18\n" +
-	" \x01(\fR\anextKey\"\x85\x02\n" +
+	" \x01(\fR\anextKey\"\xa7\x02\n" +
 	"\x12QueryLeasesRequest\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x1d\n" +
@@ -3653,7 +3715,9 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x05start\x18\x06 \x01(\fR\x05start\x12\x12\n" +
 	"\x04from\x18\a \x01(\fR\x04from\x12\x1b\n" +
 	"\tawait_end\x18\b \x01(\bR\bawaitEnd\x12\x19\n" +
-	"\brange_id\x18\t \x01(\x04R\arangeId\"\xb4\x02\n" +
+	"\brange_id\x18\t \x01(\x04R\arangeId\x12 \n" +
+	"\vattachments\x18\n" +
+	" \x01(\bR\vattachments\"\xf8\x02\n" +
 	"\x13QueryLeasesResponse\x12\x19\n" +
 	"\bkept_ttl\x18\x01 \x03(\x03R\akeptTtl\x12+\n" +
 	"\x11remaining_seconds\x18\x02 \x01(\x03R\x10remainingSeconds\x12.\n" +
@@ -3666,7 +3730,10 @@ const file_api_rangepb_range_proto_rawDesc = "" +
 	"\x06ending\x18\t \x03(\rR\x06ending\x12\x1f\n" +
 	"\vleft_micros\x18\n" +
 	" \x03(\x03R\n" +
-	"leftMicros*\xd7\x01\n" +
+	"leftMicros\x12B\n" +
+	"\vattachments\x18\v \x01(\v2 .cairn.range.v1.LeaseAttachmentsR\vattachments\"D\n" +
+	"\x10LeaseAttachments\x120\n" +
+	"\x06leases\x18\x01 \x03(\v2\x18.cairn.kv.v1.LeaseRecordR\x06leases*\xd7\x01\n" +
 	"\x11FortificationKind\x12\"\n" +
 	"\x1eFORTIFICATION_KIND_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aFORTIFICATION_KIND_REQUEST\x10\x01\x12\x1c\n" +
@@ -3708,7 +3775,7 @@ func file_api_rangepb_range_proto_rawDescGZIP() []byte {
 }
 
 var file_api_rangepb_range_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_api_rangepb_range_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_api_rangepb_range_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_api_rangepb_range_proto_goTypes = []any{
 	(FortificationKind)(0),         // 0: cairn.range.v1.FortificationKind
 	(RequestKind)(0),               // 1: cairn.range.v1.RequestKind
@@ -3753,10 +3820,11 @@ var file_api_rangepb_range_proto_goTypes = []any{
 	(*ChangesResponse)(nil),        // 40: cairn.range.v1.ChangesResponse
 	(*QueryLeasesRequest)(nil),     // 41: cairn.range.v1.QueryLeasesRequest
 	(*QueryLeasesResponse)(nil),    // 42: cairn.range.v1.QueryLeasesResponse
-	(*metapb.NodeRecord)(nil),      // 43: cairn.meta.v1.NodeRecord
-	(*metapb.NodeLoad)(nil),        // 44: cairn.meta.v1.NodeLoad
-	(*metapb.RangeDescriptor)(nil), // 45: cairn.meta.v1.RangeDescriptor
-	(*kvpb.LeaseRecord)(nil),       // 46: cairn.kv.v1.LeaseRecord
+	(*LeaseAttachments)(nil),       // 43: cairn.range.v1.LeaseAttachments
+	(*metapb.NodeRecord)(nil),      // 44: cairn.meta.v1.NodeRecord
+	(*metapb.NodeLoad)(nil),        // 45: cairn.meta.v1.NodeLoad
+	(*metapb.RangeDescriptor)(nil), // 46: cairn.meta.v1.RangeDescriptor
+	(*kvpb.LeaseRecord)(nil),       // 47: cairn.kv.v1.LeaseRecord
 }
 var file_api_rangepb_range_proto_depIdxs = []int32{
 	4,  // 0: cairn.range.v1.RaftFrame.messages:type_name -> cairn.range.v1.RaftMessage
@@ -3768,37 +3836,39 @@ var file_api_rangepb_range_proto_depIdxs = []int32{
 	9,  // 6: cairn.range.v1.Gossip.entries:type_name -> cairn.range.v1.GossipEntry
 	8,  // 7: cairn.range.v1.Gossip.digest:type_name -> cairn.range.v1.GossipVersion
 	8,  // 8: cairn.range.v1.GossipEntry.version:type_name -> cairn.range.v1.GossipVersion
-	43, // 9: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
-	44, // 10: cairn.range.v1.GossipEntry.load:type_name -> cairn.meta.v1.NodeLoad
+	44, // 9: cairn.range.v1.GossipEntry.record:type_name -> cairn.meta.v1.NodeRecord
+	45, // 10: cairn.range.v1.GossipEntry.load:type_name -> cairn.meta.v1.NodeLoad
 	13, // 11: cairn.range.v1.RequestFrame.requests:type_name -> cairn.range.v1.Request
 	1,  // 12: cairn.range.v1.Request.kind:type_name -> cairn.range.v1.RequestKind
 	14, // 13: cairn.range.v1.BlockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
-	45, // 14: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	46, // 14: cairn.range.v1.BlockWritesResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	14, // 15: cairn.range.v1.UnblockWritesRequest.id:type_name -> cairn.range.v1.BarrierID
 	20, // 16: cairn.range.v1.ResponseFrame.responses:type_name -> cairn.range.v1.Response
 	24, // 17: cairn.range.v1.Response.error:type_name -> cairn.range.v1.Error
 	23, // 18: cairn.range.v1.ChecksumRequest.after:type_name -> cairn.range.v1.VersionPosition
 	23, // 19: cairn.range.v1.ChecksumRequest.until:type_name -> cairn.range.v1.VersionPosition
-	45, // 20: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	46, // 20: cairn.range.v1.ChecksumResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	23, // 21: cairn.range.v1.ChecksumResponse.reached:type_name -> cairn.range.v1.VersionPosition
 	2,  // 22: cairn.range.v1.Error.code:type_name -> cairn.range.v1.ErrorCode
-	45, // 23: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
+	46, // 23: cairn.range.v1.Error.descriptors:type_name -> cairn.meta.v1.RangeDescriptor
 	26, // 24: cairn.range.v1.SnapshotMessage.offer:type_name -> cairn.range.v1.SnapshotOffer
 	28, // 25: cairn.range.v1.SnapshotMessage.resume:type_name -> cairn.range.v1.SnapshotResume
 	29, // 26: cairn.range.v1.SnapshotMessage.chunk:type_name -> cairn.range.v1.SnapshotChunk
 	30, // 27: cairn.range.v1.SnapshotMessage.ack:type_name -> cairn.range.v1.SnapshotAck
 	31, // 28: cairn.range.v1.SnapshotMessage.done:type_name -> cairn.range.v1.SnapshotDone
 	27, // 29: cairn.range.v1.SnapshotOffer.files:type_name -> cairn.range.v1.SnapshotFile
-	45, // 30: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
-	45, // 31: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	46, // 30: cairn.range.v1.SnapshotOffer.range:type_name -> cairn.meta.v1.RangeDescriptor
+	46, // 31: cairn.range.v1.AssignResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
 	38, // 32: cairn.range.v1.ReportResponse.ranges:type_name -> cairn.range.v1.RangeReport
-	45, // 33: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	46, // 34: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	46, // 33: cairn.range.v1.RangeReport.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	47, // 34: cairn.range.v1.QueryLeasesResponse.lease:type_name -> cairn.kv.v1.LeaseRecord
+	43, // 35: cairn.range.v1.QueryLeasesResponse.attachments:type_name -> cairn.range.v1.LeaseAttachments
+	47, // 36: cairn.range.v1.LeaseAttachments.leases:type_name -> cairn.kv.v1.LeaseRecord
+	37, // [37:37] is the sub-list for method output_type
+	37, // [37:37] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_api_rangepb_range_proto_init() }
@@ -3819,7 +3889,7 @@ func file_api_rangepb_range_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_rangepb_range_proto_rawDesc), len(file_api_rangepb_range_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   40,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -157,6 +157,34 @@ func ReadLeases(r engine.Reader, id base.RangeID, from int64, limit int) (leases
 	return leases, next, err
 }
 
+// ReadLeaseAttachments returns a page of a range's attachments, like ReadLeases. Each is a record without a TTL.
+func ReadLeaseAttachments(
+	r engine.Reader, id base.RangeID, from int64, limit int,
+) (leases []*kvpb.LeaseRecord, next int64, err error) {
+	span := engine.Span{Start: keys.RangeLeaseAttachment(id, from), End: keys.RangeLeaseAttachmentSpan(id).End}
+	err = walk(r, span, func(it engine.Iterator) (more bool, err error) {
+		lease, _, ok := keys.LeaseOf(it.Key())
+		if !ok {
+			return false, &base.Corruption{Where: keys.Pretty(it.Key()), Cause: errNoLease}
+		}
+		if len(leases) >= limit {
+			next = lease
+			return false, nil
+		}
+		raw, err := it.Value()
+		if err != nil {
+			return false, err
+		}
+		a := &kvpb.LeaseAttachment{}
+		if err := decodeState(it.Key(), raw, a); err != nil {
+			return false, err
+		}
+		leases = append(leases, &kvpb.LeaseRecord{Id: lease, GrantedRevision: a.GrantedRevision, Spans: a.Spans})
+		return true, nil
+	})
+	return leases, next, err
+}
+
 var errNoLease = errors.New("the key does not belong to a lease")
 
 // ReadLeaseKeys returns up to limit keys of the range that are attached to a lease, in key order, starting at from. next is the start of the

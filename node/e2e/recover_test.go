@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"strings"
@@ -141,6 +142,12 @@ func TestRecoverAfterMajorityLoss(t *testing.T) {
 	if resp, err := cl.Get(in(t, "shards"), "m"); err != nil || len(resp.Kvs) != 1 {
 		t.Errorf("shards: %v, %v", resp, err)
 	}
+	c.eventually(30*time.Second, func() error {
+		if !strings.Contains(n1.log.String(), "checked the leases of a recovered keyspace") {
+			return errors.New("the leases of the sharded keyspace were not checked")
+		}
+		return nil
+	})
 
 	if w := <-cl.Watch(t.Context(), "k00", clientv3.WithRev(50)); w.CompactRevision <= 50 {
 		t.Errorf("a watch from before the recovery is not told to read again: %+v", w)

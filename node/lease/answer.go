@@ -56,7 +56,7 @@ func (l *Lessor) answer(id base.RangeID, q *rangepb.QueryLeasesRequest, catchUp 
 		return nil, &base.NotLeader{Range: id}
 	}
 	a := &request{l: l, h: h, q: q, out: &rangepb.QueryLeasesResponse{}}
-	if q.List || q.KeysOf != 0 { // what is read from the store must be as new as anything that a follower has shown
+	if isPaged(q) { // what is read from the store must be as new as anything that a follower has shown
 		if err := caughtUp(lease, catchUp); err != nil {
 			return nil, err
 		}
@@ -80,6 +80,9 @@ func (l *Lessor) answer(id base.RangeID, q *rangepb.QueryLeasesRequest, catchUp 
 	l.kept.Add(a.kept)
 	return a.out, nil
 }
+
+// isPaged reports whether a query reads a page of the range's stored state.
+func isPaged(q *rangepb.QueryLeasesRequest) bool { return q.List || q.KeysOf != 0 || q.Attachments }
 
 // caughtUp calls catchUp unless the replica has applied everything that any other can have applied.
 func caughtUp(lease store.Lease, catchUp func() error) error {
@@ -115,7 +118,8 @@ func (a *request) checkRange() error {
 			return a.moved()
 		}
 	}
-	if a.q.TimeToLive != 0 && !a.inRange(a.q.TimeToLive) || (a.q.List || a.q.KeysOf != 0) && !desc.Contains(a.view.Descriptor, a.h.ks, a.q.Start) {
+	if a.q.TimeToLive != 0 && !a.inRange(a.q.TimeToLive) ||
+		isPaged(a.q) && !desc.Contains(a.view.Descriptor, a.h.ks, a.q.Start) {
 		return a.moved()
 	}
 	return nil
@@ -129,6 +133,8 @@ func (a *request) answer() error {
 		return a.list()
 	case a.q.KeysOf != 0:
 		return a.keys()
+	case a.q.Attachments:
+		return a.attachments()
 	}
 	return a.timeToLive()
 }
@@ -195,12 +201,25 @@ func (a *request) timeToLive() error {
 	return nil
 }
 
-func (a *request) list() error {
-	var from int64
-	if len(a.q.From) == 8 {
-		from = int64(binary.BigEndian.Uint64(a.q.From))
+// firstID returns the lease at which the requested page starts.
+func (a *request) firstID() int64 {
+	if len(a.q.From) != 8 {
+		return 0
 	}
-	page, next, err := a.l.cfg.Store.ClientLeases(a.h.id, from, leaseQueryIDs)
+	return int64(binary.BigEndian.Uint64(a.q.From))
+}
+
+func (a *request) attachments() error {
+	page, next, err := a.l.cfg.Store.ClientLeaseAttachments(a.h.id, a.firstID(), leaseQueryAttachments)
+	a.out.Attachments, a.out.End = &rangepb.LeaseAttachments{Leases: page}, a.view.Descriptor.End
+	if next != 0 {
+		a.out.Next = eval.LeaseAnchor(next)
+	}
+	return err
+}
+
+func (a *request) list() error {
+	page, next, err := a.l.cfg.Store.ClientLeases(a.h.id, a.firstID(), leaseQueryIDs)
 	if err != nil {
 		return err
 	}

@@ -220,20 +220,29 @@ func (c Coordinator) attach(key []byte, id int64, r *metapb.RangeDescriptor, obs
 		return true, nil // its anchor range, which knows whether it exists
 	}
 	span := &kvpb.LeaseSpan{Start: r.Start, End: r.End}
-	msg, err := c.Propose(eval.LeaseAnchor(id), &kvpb.Command{Body: &kvpb.Command_LeaseAddSpan{LeaseAddSpan: &kvpb.LeaseAddSpan{Id: id, Span: span}}})
+	lease, err := c.addSpan(id, span)
 	if err != nil {
 		return false, err
 	}
-	lease := msg.(*kvpb.LeaseAddSpanResponse).Lease
 	// If the range does not accept it, a lease of its group was detached since: the write is refused again, and its anchor range decides about the
 	// next attempt.
-	msg, err = c.Propose(key, &kvpb.Command{Body: &kvpb.Command_LeaseAttach{LeaseAttach: &kvpb.LeaseAttach{
+	msg, err := c.Propose(key, &kvpb.Command{Body: &kvpb.Command_LeaseAttach{LeaseAttach: &kvpb.LeaseAttach{
 		Key: key, Id: id, GrantedRevision: lease.GrantedRevision, ObservedRevision: observed, Span: span,
 	}}})
 	if err != nil {
 		return false, err
 	}
 	return msg.(*kvpb.LeaseAttachResponse).Attached, nil
+}
+
+// addSpan records in a lease's anchor range that a span may have keys of it, and returns the lease.
+func (c Coordinator) addSpan(id int64, span *kvpb.LeaseSpan) (*kvpb.LeaseRecord, error) {
+	cmd := &kvpb.Command{Body: &kvpb.Command_LeaseAddSpan{LeaseAddSpan: &kvpb.LeaseAddSpan{Id: id, Span: span}}}
+	msg, err := c.Propose(eval.LeaseAnchor(id), cmd)
+	if err != nil {
+		return nil, err
+	}
+	return msg.(*kvpb.LeaseAddSpanResponse).Lease, nil
 }
 
 // TimeToLive returns how long a lease lasts if it is not kept alive; RemainingSeconds is -1 if it does not exist.

@@ -3,6 +3,7 @@ package lease
 import (
 	"context"
 	"log/slog"
+	"sync"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
@@ -24,6 +25,7 @@ type Leases struct {
 	nodepb.UnimplementedLeasesServer
 	router     *router.Router
 	keepAlives keepAlives
+	repairs    sync.Map // its keys are the recoveries whose repair has started
 }
 
 // New returns the leases of a node. Start runs them.

@@ -14,6 +14,12 @@ const (
 	// leaseQueryIDs limits the leases in one keep-alive request between nodes, and the items in a page of leases or of a lease's keys: some 100
 	// KB, which the leader handles within milliseconds.
 	leaseQueryIDs = 10_000
+	// leaseQueryAttachments limits a page of attachments. Each has spans, whose bounds may be long keys.
+	leaseQueryAttachments = 100
+	// repairPause is the first pause after a failed repair. It doubles up to maxRepairPause, because an operator may
+	// need hours to recover the other ranges.
+	repairPause    = time.Second
+	maxRepairPause = 10 * time.Second
 	// LeaseAwait is how long the leader of a range holds a request about leases that are ending. Most end within milliseconds. Requests that arrive
 	// at the gateway meanwhile wait at most this long.
 	LeaseAwait = 250 * time.Millisecond

@@ -19,6 +19,11 @@ func (s *Store) ClientLeases(id base.RangeID, from int64, limit int) ([]*kvpb.Le
 	return eval.ReadLeases(s.eng, id, from, limit)
 }
 
+// ClientLeaseAttachments is like ClientLeases, for the leases of other ranges that are attached to the range.
+func (s *Store) ClientLeaseAttachments(id base.RangeID, from int64, limit int) ([]*kvpb.LeaseRecord, int64, error) {
+	return eval.ReadLeaseAttachments(s.eng, id, from, limit)
+}
+
 // ClientLeaseKeys returns a page of the range's keys attached to a lease, starting at from, and the start of the next page, nil after the last.
 func (s *Store) ClientLeaseKeys(id base.RangeID, lease int64, from []byte, limit int) ([][]byte, []byte, error) {
 	env := &eval.Env{Range: id}
