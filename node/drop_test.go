@@ -15,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/node/systable"
 )
 
 // The only replica of the range is down during the drop, and elects itself when it returns.
@@ -49,6 +50,16 @@ func TestDroppedRangeDoesNotReturn(t *testing.T) {
 		}
 		return err
 	})
+	tombstones := func(want int) func() error {
+		return func() error {
+			got, err := systable.Tombstones(ctx, other.router)
+			if err == nil && len(got) != want {
+				err = fmt.Errorf("got %d, want %d", len(got), want)
+			}
+			return err
+		}
+	}
+	c.eventually("the tombstone", tombstones(1))
 
 	c.start(holder)
 	c.awaitReady(holder)
@@ -65,4 +76,5 @@ func TestDroppedRangeDoesNotReturn(t *testing.T) {
 		}
 		return err
 	})
+	c.eventually("the tombstone to be deleted", tombstones(0))
 }

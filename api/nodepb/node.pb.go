@@ -195,6 +195,94 @@ func (*RemoveReplicaResponse) Descriptor() ([]byte, []int) {
 	return file_api_nodepb_node_proto_rawDescGZIP(), []int{3}
 }
 
+type PurgeKeyspacesRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	KeyspaceIds   []uint64               `protobuf:"varint,1,rep,packed,name=keyspace_ids,json=keyspaceIds,proto3" json:"keyspace_ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeKeyspacesRequest) Reset() {
+	*x = PurgeKeyspacesRequest{}
+	mi := &file_api_nodepb_node_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeKeyspacesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeKeyspacesRequest) ProtoMessage() {}
+
+func (x *PurgeKeyspacesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeKeyspacesRequest.ProtoReflect.Descriptor instead.
+func (*PurgeKeyspacesRequest) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *PurgeKeyspacesRequest) GetKeyspaceIds() []uint64 {
+	if x != nil {
+		return x.KeyspaceIds
+	}
+	return nil
+}
+
+type PurgeKeyspacesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Held          []uint64               `protobuf:"varint,1,rep,packed,name=held,proto3" json:"held,omitempty"` // the keyspaces of which the node had a replica when the request arrived
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PurgeKeyspacesResponse) Reset() {
+	*x = PurgeKeyspacesResponse{}
+	mi := &file_api_nodepb_node_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PurgeKeyspacesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PurgeKeyspacesResponse) ProtoMessage() {}
+
+func (x *PurgeKeyspacesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PurgeKeyspacesResponse.ProtoReflect.Descriptor instead.
+func (*PurgeKeyspacesResponse) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *PurgeKeyspacesResponse) GetHeld() []uint64 {
+	if x != nil {
+		return x.Held
+	}
+	return nil
+}
+
 type AwaitGenerationRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
@@ -205,7 +293,7 @@ type AwaitGenerationRequest struct {
 
 func (x *AwaitGenerationRequest) Reset() {
 	*x = AwaitGenerationRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[4]
+	mi := &file_api_nodepb_node_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -217,7 +305,7 @@ func (x *AwaitGenerationRequest) String() string {
 func (*AwaitGenerationRequest) ProtoMessage() {}
 
 func (x *AwaitGenerationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[4]
+	mi := &file_api_nodepb_node_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -230,7 +318,7 @@ func (x *AwaitGenerationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitGenerationRequest.ProtoReflect.Descriptor instead.
 func (*AwaitGenerationRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{4}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *AwaitGenerationRequest) GetRangeId() uint64 {
@@ -255,7 +343,7 @@ type AwaitGenerationResponse struct {
 
 func (x *AwaitGenerationResponse) Reset() {
 	*x = AwaitGenerationResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[5]
+	mi := &file_api_nodepb_node_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -267,7 +355,7 @@ func (x *AwaitGenerationResponse) String() string {
 func (*AwaitGenerationResponse) ProtoMessage() {}
 
 func (x *AwaitGenerationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[5]
+	mi := &file_api_nodepb_node_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -280,7 +368,7 @@ func (x *AwaitGenerationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitGenerationResponse.ProtoReflect.Descriptor instead.
 func (*AwaitGenerationResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{5}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{7}
 }
 
 type AlignRequest struct {
@@ -293,7 +381,7 @@ type AlignRequest struct {
 
 func (x *AlignRequest) Reset() {
 	*x = AlignRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[6]
+	mi := &file_api_nodepb_node_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -305,7 +393,7 @@ func (x *AlignRequest) String() string {
 func (*AlignRequest) ProtoMessage() {}
 
 func (x *AlignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[6]
+	mi := &file_api_nodepb_node_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -318,7 +406,7 @@ func (x *AlignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlignRequest.ProtoReflect.Descriptor instead.
 func (*AlignRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{6}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *AlignRequest) GetRangeId() uint64 {
@@ -343,7 +431,7 @@ type AlignResponse struct {
 
 func (x *AlignResponse) Reset() {
 	*x = AlignResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[7]
+	mi := &file_api_nodepb_node_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -355,7 +443,7 @@ func (x *AlignResponse) String() string {
 func (*AlignResponse) ProtoMessage() {}
 
 func (x *AlignResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[7]
+	mi := &file_api_nodepb_node_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -368,7 +456,7 @@ func (x *AlignResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlignResponse.ProtoReflect.Descriptor instead.
 func (*AlignResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{7}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{9}
 }
 
 type AssignRequest struct {
@@ -381,7 +469,7 @@ type AssignRequest struct {
 
 func (x *AssignRequest) Reset() {
 	*x = AssignRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[8]
+	mi := &file_api_nodepb_node_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -393,7 +481,7 @@ func (x *AssignRequest) String() string {
 func (*AssignRequest) ProtoMessage() {}
 
 func (x *AssignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[8]
+	mi := &file_api_nodepb_node_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -406,7 +494,7 @@ func (x *AssignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignRequest.ProtoReflect.Descriptor instead.
 func (*AssignRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{8}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *AssignRequest) GetRangeId() uint64 {
@@ -434,7 +522,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[9]
+	mi := &file_api_nodepb_node_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -446,7 +534,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[9]
+	mi := &file_api_nodepb_node_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -459,7 +547,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{9}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ExplainRequest) GetIndexRangeId() uint64 {
@@ -492,7 +580,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[10]
+	mi := &file_api_nodepb_node_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -504,7 +592,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[10]
+	mi := &file_api_nodepb_node_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -517,7 +605,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{10}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ExplainResponse) GetExplanation() *metapb.Explanation {
@@ -538,7 +626,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[11]
+	mi := &file_api_nodepb_node_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -550,7 +638,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[11]
+	mi := &file_api_nodepb_node_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -563,7 +651,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{11}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -599,7 +687,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[12]
+	mi := &file_api_nodepb_node_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -611,7 +699,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[12]
+	mi := &file_api_nodepb_node_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -624,7 +712,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{12}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -669,7 +757,11 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
 	"descriptor\"\x17\n" +
-	"\x15RemoveReplicaResponse\"S\n" +
+	"\x15RemoveReplicaResponse\":\n" +
+	"\x15PurgeKeyspacesRequest\x12!\n" +
+	"\fkeyspace_ids\x18\x01 \x03(\x04R\vkeyspaceIds\",\n" +
+	"\x16PurgeKeyspacesResponse\x12\x12\n" +
+	"\x04held\x18\x01 \x03(\x04R\x04held\"S\n" +
 	"\x16AwaitGenerationRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1e\n" +
 	"\n" +
@@ -705,10 +797,11 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\x05heard\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard2c\n" +
 	"\n" +
 	"Membership\x12U\n" +
-	"\tHeartbeat\x12\x1f.cairn.meta.v1.HeartbeatRequest\x1a .cairn.meta.v1.HeartbeatResponse\"\x05\u0083\x1c\x01\b2\xa4\x04\n" +
+	"\tHeartbeat\x12\x1f.cairn.meta.v1.HeartbeatRequest\x1a .cairn.meta.v1.HeartbeatResponse\"\x05\u0083\x1c\x01\b2\x8a\x05\n" +
 	"\x06Ranges\x12d\n" +
 	"\x0eCreateReplicas\x12$.cairn.node.v1.CreateReplicasRequest\x1a%.cairn.node.v1.CreateReplicasResponse\"\x05\u0083\x1c\x01\b\x12a\n" +
-	"\rRemoveReplica\x12#.cairn.node.v1.RemoveReplicaRequest\x1a$.cairn.node.v1.RemoveReplicaResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
+	"\rRemoveReplica\x12#.cairn.node.v1.RemoveReplicaRequest\x1a$.cairn.node.v1.RemoveReplicaResponse\"\x05\u0083\x1c\x01\b\x12d\n" +
+	"\x0ePurgeKeyspaces\x12$.cairn.node.v1.PurgeKeyspacesRequest\x1a%.cairn.node.v1.PurgeKeyspacesResponse\"\x05\u0083\x1c\x01\b\x12g\n" +
 	"\x0fAwaitGeneration\x12%.cairn.node.v1.AwaitGenerationRequest\x1a&.cairn.node.v1.AwaitGenerationResponse\"\x05\u0083\x1c\x01\b\x12I\n" +
 	"\x05Align\x12\x1b.cairn.node.v1.AlignRequest\x1a\x1c.cairn.node.v1.AlignResponse\"\x05\u0083\x1c\x01\b\x12M\n" +
 	"\x06Assign\x12\x1c.cairn.node.v1.AssignRequest\x1a\x1e.cairn.range.v1.AssignResponse\"\x05\u0083\x1c\x01\b\x12N\n" +
@@ -736,77 +829,81 @@ func file_api_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_api_nodepb_node_proto_rawDescData
 }
 
-var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_api_nodepb_node_proto_goTypes = []any{
 	(*CreateReplicasRequest)(nil),       // 0: cairn.node.v1.CreateReplicasRequest
 	(*CreateReplicasResponse)(nil),      // 1: cairn.node.v1.CreateReplicasResponse
 	(*RemoveReplicaRequest)(nil),        // 2: cairn.node.v1.RemoveReplicaRequest
 	(*RemoveReplicaResponse)(nil),       // 3: cairn.node.v1.RemoveReplicaResponse
-	(*AwaitGenerationRequest)(nil),      // 4: cairn.node.v1.AwaitGenerationRequest
-	(*AwaitGenerationResponse)(nil),     // 5: cairn.node.v1.AwaitGenerationResponse
-	(*AlignRequest)(nil),                // 6: cairn.node.v1.AlignRequest
-	(*AlignResponse)(nil),               // 7: cairn.node.v1.AlignResponse
-	(*AssignRequest)(nil),               // 8: cairn.node.v1.AssignRequest
-	(*ExplainRequest)(nil),              // 9: cairn.node.v1.ExplainRequest
-	(*ExplainResponse)(nil),             // 10: cairn.node.v1.ExplainResponse
-	(*FenceRequest)(nil),                // 11: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),               // 12: cairn.node.v1.FenceResponse
-	(*metapb.KeyspaceRecord)(nil),       // 13: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),      // 14: cairn.meta.v1.RangeDescriptor
-	(*rangepb.Assignment)(nil),          // 15: cairn.range.v1.Assignment
-	(*metapb.Explanation)(nil),          // 16: cairn.meta.v1.Explanation
-	(*metapb.ShardPosition)(nil),        // 17: cairn.meta.v1.ShardPosition
-	(*metapb.HeartbeatRequest)(nil),     // 18: cairn.meta.v1.HeartbeatRequest
-	(*rangepb.ReportRequest)(nil),       // 19: cairn.range.v1.ReportRequest
-	(*rangepb.ReserveRequest)(nil),      // 20: cairn.range.v1.ReserveRequest
-	(*rangepb.QueryLeasesRequest)(nil),  // 21: cairn.range.v1.QueryLeasesRequest
-	(*rangepb.ChecksumRequest)(nil),     // 22: cairn.range.v1.ChecksumRequest
-	(*archivepb.ExportRequest)(nil),     // 23: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),    // 24: cairn.meta.v1.HeartbeatResponse
-	(*rangepb.AssignResponse)(nil),      // 25: cairn.range.v1.AssignResponse
-	(*rangepb.ReportResponse)(nil),      // 26: cairn.range.v1.ReportResponse
-	(*rangepb.ReserveResponse)(nil),     // 27: cairn.range.v1.ReserveResponse
-	(*rangepb.QueryLeasesResponse)(nil), // 28: cairn.range.v1.QueryLeasesResponse
-	(*rangepb.ChecksumResponse)(nil),    // 29: cairn.range.v1.ChecksumResponse
-	(*archivepb.ExportResponse)(nil),    // 30: cairn.archive.v1.ExportResponse
+	(*PurgeKeyspacesRequest)(nil),       // 4: cairn.node.v1.PurgeKeyspacesRequest
+	(*PurgeKeyspacesResponse)(nil),      // 5: cairn.node.v1.PurgeKeyspacesResponse
+	(*AwaitGenerationRequest)(nil),      // 6: cairn.node.v1.AwaitGenerationRequest
+	(*AwaitGenerationResponse)(nil),     // 7: cairn.node.v1.AwaitGenerationResponse
+	(*AlignRequest)(nil),                // 8: cairn.node.v1.AlignRequest
+	(*AlignResponse)(nil),               // 9: cairn.node.v1.AlignResponse
+	(*AssignRequest)(nil),               // 10: cairn.node.v1.AssignRequest
+	(*ExplainRequest)(nil),              // 11: cairn.node.v1.ExplainRequest
+	(*ExplainResponse)(nil),             // 12: cairn.node.v1.ExplainResponse
+	(*FenceRequest)(nil),                // 13: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),               // 14: cairn.node.v1.FenceResponse
+	(*metapb.KeyspaceRecord)(nil),       // 15: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),      // 16: cairn.meta.v1.RangeDescriptor
+	(*rangepb.Assignment)(nil),          // 17: cairn.range.v1.Assignment
+	(*metapb.Explanation)(nil),          // 18: cairn.meta.v1.Explanation
+	(*metapb.ShardPosition)(nil),        // 19: cairn.meta.v1.ShardPosition
+	(*metapb.HeartbeatRequest)(nil),     // 20: cairn.meta.v1.HeartbeatRequest
+	(*rangepb.ReportRequest)(nil),       // 21: cairn.range.v1.ReportRequest
+	(*rangepb.ReserveRequest)(nil),      // 22: cairn.range.v1.ReserveRequest
+	(*rangepb.QueryLeasesRequest)(nil),  // 23: cairn.range.v1.QueryLeasesRequest
+	(*rangepb.ChecksumRequest)(nil),     // 24: cairn.range.v1.ChecksumRequest
+	(*archivepb.ExportRequest)(nil),     // 25: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),    // 26: cairn.meta.v1.HeartbeatResponse
+	(*rangepb.AssignResponse)(nil),      // 27: cairn.range.v1.AssignResponse
+	(*rangepb.ReportResponse)(nil),      // 28: cairn.range.v1.ReportResponse
+	(*rangepb.ReserveResponse)(nil),     // 29: cairn.range.v1.ReserveResponse
+	(*rangepb.QueryLeasesResponse)(nil), // 30: cairn.range.v1.QueryLeasesResponse
+	(*rangepb.ChecksumResponse)(nil),    // 31: cairn.range.v1.ChecksumResponse
+	(*archivepb.ExportResponse)(nil),    // 32: cairn.archive.v1.ExportResponse
 }
 var file_api_nodepb_node_proto_depIdxs = []int32{
-	13, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	14, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	14, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	15, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	14, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	16, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	17, // 6: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	17, // 7: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	18, // 8: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	15, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	16, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	16, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	17, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	16, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	18, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	19, // 6: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	19, // 7: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	20, // 8: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
 	0,  // 9: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
 	2,  // 10: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	4,  // 11: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	6,  // 12: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	8,  // 13: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	19, // 14: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	20, // 15: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	9,  // 16: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	21, // 17: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	22, // 18: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	23, // 19: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	11, // 20: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	24, // 21: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	1,  // 22: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	3,  // 23: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	5,  // 24: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	7,  // 25: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	25, // 26: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	26, // 27: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	27, // 28: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	10, // 29: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	28, // 30: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	29, // 31: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	30, // 32: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	12, // 33: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	21, // [21:34] is the sub-list for method output_type
-	8,  // [8:21] is the sub-list for method input_type
+	4,  // 11: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	6,  // 12: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	8,  // 13: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	10, // 14: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	21, // 15: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	22, // 16: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	11, // 17: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	23, // 18: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	24, // 19: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	25, // 20: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	13, // 21: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	26, // 22: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	1,  // 23: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	3,  // 24: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	5,  // 25: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	7,  // 26: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	9,  // 27: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	27, // 28: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	28, // 29: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	29, // 30: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	12, // 31: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	30, // 32: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	31, // 33: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	32, // 34: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	14, // 35: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	22, // [22:36] is the sub-list for method output_type
+	8,  // [8:22] is the sub-list for method input_type
 	8,  // [8:8] is the sub-list for extension type_name
 	8,  // [8:8] is the sub-list for extension extendee
 	0,  // [0:8] is the sub-list for field type_name
@@ -823,7 +920,7 @@ func file_api_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_nodepb_node_proto_rawDesc), len(file_api_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -132,6 +132,7 @@ var Membership_ServiceDesc = grpc.ServiceDesc{
 const (
 	Ranges_CreateReplicas_FullMethodName  = "/cairn.node.v1.Ranges/CreateReplicas"
 	Ranges_RemoveReplica_FullMethodName   = "/cairn.node.v1.Ranges/RemoveReplica"
+	Ranges_PurgeKeyspaces_FullMethodName  = "/cairn.node.v1.Ranges/PurgeKeyspaces"
 	Ranges_AwaitGeneration_FullMethodName = "/cairn.node.v1.Ranges/AwaitGeneration"
 	Ranges_Align_FullMethodName           = "/cairn.node.v1.Ranges/Align"
 	Ranges_Assign_FullMethodName          = "/cairn.node.v1.Ranges/Assign"
@@ -148,6 +149,8 @@ type RangesClient interface {
 	CreateReplicas(ctx context.Context, in *CreateReplicasRequest, opts ...grpc.CallOption) (*CreateReplicasResponse, error)
 	// RemoveReplica deletes the node's replica of a range whose keyspace was dropped.
 	RemoveReplica(ctx context.Context, in *RemoveReplicaRequest, opts ...grpc.CallOption) (*RemoveReplicaResponse, error)
+	// PurgeKeyspaces starts to delete the node's replicas of dropped keyspaces.
+	PurgeKeyspaces(ctx context.Context, in *PurgeKeyspacesRequest, opts ...grpc.CallOption) (*PurgeKeyspacesResponse, error)
 	// AwaitGeneration returns when the node's replica has durably applied a generation of its range.
 	AwaitGeneration(ctx context.Context, in *AwaitGenerationRequest, opts ...grpc.CallOption) (*AwaitGenerationResponse, error)
 	// Align asks the leader of a range to move its replicas to the nodes of another range.
@@ -180,6 +183,16 @@ func (c *rangesClient) RemoveReplica(ctx context.Context, in *RemoveReplicaReque
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RemoveReplicaResponse)
 	err := c.cc.Invoke(ctx, Ranges_RemoveReplica_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *rangesClient) PurgeKeyspaces(ctx context.Context, in *PurgeKeyspacesRequest, opts ...grpc.CallOption) (*PurgeKeyspacesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PurgeKeyspacesResponse)
+	err := c.cc.Invoke(ctx, Ranges_PurgeKeyspaces_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -236,6 +249,8 @@ type RangesServer interface {
 	CreateReplicas(context.Context, *CreateReplicasRequest) (*CreateReplicasResponse, error)
 	// RemoveReplica deletes the node's replica of a range whose keyspace was dropped.
 	RemoveReplica(context.Context, *RemoveReplicaRequest) (*RemoveReplicaResponse, error)
+	// PurgeKeyspaces starts to delete the node's replicas of dropped keyspaces.
+	PurgeKeyspaces(context.Context, *PurgeKeyspacesRequest) (*PurgeKeyspacesResponse, error)
 	// AwaitGeneration returns when the node's replica has durably applied a generation of its range.
 	AwaitGeneration(context.Context, *AwaitGenerationRequest) (*AwaitGenerationResponse, error)
 	// Align asks the leader of a range to move its replicas to the nodes of another range.
@@ -259,6 +274,9 @@ func (UnimplementedRangesServer) CreateReplicas(context.Context, *CreateReplicas
 }
 func (UnimplementedRangesServer) RemoveReplica(context.Context, *RemoveReplicaRequest) (*RemoveReplicaResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RemoveReplica not implemented")
+}
+func (UnimplementedRangesServer) PurgeKeyspaces(context.Context, *PurgeKeyspacesRequest) (*PurgeKeyspacesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PurgeKeyspaces not implemented")
 }
 func (UnimplementedRangesServer) AwaitGeneration(context.Context, *AwaitGenerationRequest) (*AwaitGenerationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method AwaitGeneration not implemented")
@@ -325,6 +343,24 @@ func _Ranges_RemoveReplica_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(RangesServer).RemoveReplica(ctx, req.(*RemoveReplicaRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Ranges_PurgeKeyspaces_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PurgeKeyspacesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RangesServer).PurgeKeyspaces(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Ranges_PurgeKeyspaces_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RangesServer).PurgeKeyspaces(ctx, req.(*PurgeKeyspacesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -415,6 +451,10 @@ var Ranges_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RemoveReplica",
 			Handler:    _Ranges_RemoveReplica_Handler,
+		},
+		{
+			MethodName: "PurgeKeyspaces",
+			Handler:    _Ranges_PurgeKeyspaces_Handler,
 		},
 		{
 			MethodName: "AwaitGeneration",

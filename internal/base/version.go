@@ -28,6 +28,9 @@ var (
 	VersionShardPolicies = Version{0, 2}
 	// VersionTransactions allows transactions over several ranges, and the conversion of keyspaces. An older node would stop at their commands.
 	VersionTransactions = Version{0, 2}
+	// VersionPurges lets nodes stop polling the tombstones of keyspaces. An older leader of `sys` would not tell them
+	// of one.
+	VersionPurges = Version{0, 3}
 )
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)

@@ -66,6 +66,7 @@ const (
 	// dropsAtOnce limits the replicas of a keyspace that a node drops at once. They share syncs.
 	dropsAtOnce = 64
 	// OrphanAfter is how long a replica hears from no leader before its node reads the index to find out whether it was removed: ten election
-	// timeouts, so that an ordinary election causes no reads. It is also the interval at which a node reads the tombstones of keyspaces.
+	// timeouts, so that an ordinary election causes no reads. It is also the interval at which the leader of `sys`
+	// retries the purge of dropped keyspaces.
 	OrphanAfter = 10 * time.Second
 )

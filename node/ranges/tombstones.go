@@ -3,22 +3,47 @@ package ranges
 import (
 	"context"
 	"errors"
+	"fmt"
+	"maps"
 	"slices"
+	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/systable"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// watchTombstones deletes the ranges that have survived the drop of their keyspace, because a majority of their replicas was down or cut off.
+// A range survives the drop of its keyspace if a majority of its replicas was down or cut off. The keyspace then has a
+// tombstone in `sys`. The leader of `sys` asks the members to purge such a keyspace, and deletes the tombstone when all
+// of them have confirmed that they hold no replica. So a tombstone stays while any member is down; a node that was
+// removed cannot return. The copy of a shard needs no tombstone: a node deletes each copy whose replica is gone
+// (node/shards).
+
+// purged has, for each keyspace with a tombstone, the nodes that have reported that they hold no replica of it. They
+// are not asked again until all have, because a node must read the descriptors of all its replicas to answer.
+type purged map[base.KeyspaceID]map[base.NodeID]bool
+
+// watchTombstones collects tombstones while this node leads `sys`. Otherwise it purges the local store: after the
+// start, without waiting to be asked, and for as long as the leader may be of a release that does not ask.
 func (c *Controller) watchTombstones() {
 	tick := time.NewTicker(OrphanAfter)
 	defer tick.Stop()
-	clean := map[base.KeyspaceID]bool{}
+	clean, settled := purged{}, false
 	for {
-		if err := c.applyTombstones(clean); err != nil && c.ctx.Err() == nil {
-			c.cfg.Logger.Debug("cannot check for dropped keyspaces; trying again", "error", err)
+		var err error
+		if st, _ := c.store.State(base.RangeSys); st.Role == raftgroup.Leader {
+			err = c.collectTombstones(clean)
+		} else if !settled {
+			settled, err = c.purgeSelf(clean)
+		}
+		if err != nil && c.ctx.Err() == nil {
+			c.cfg.Logger.Debug("cannot purge dropped keyspaces; trying again", "error", err)
 		}
 		select {
 		case <-c.ctx.Done():
@@ -28,34 +53,157 @@ func (c *Controller) watchTombstones() {
 	}
 }
 
-// applyTombstones removes the local replicas of the keyspaces with a tombstone. It skips those in clean, and adds those of which it finds no replica. A replica
-// that arrives after that is either published, or has no leader and is removed by checkMembership. The leader of `sys` deletes what was published.
-func (c *Controller) applyTombstones(clean map[base.KeyspaceID]bool) error {
+// purgeSelf purges the local store. settled reports that the leader of `sys` will ask for any further purge.
+func (c *Controller) purgeSelf(clean purged) (settled bool, err error) {
 	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
 	defer cancel()
+	if err := c.readTombstones(ctx, clean); err != nil {
+		return false, err
+	}
+	if err := c.purge(clean, []base.NodeID{c.cfg.Node}); err != nil {
+		return false, err
+	}
+	version, err := systable.ClusterVersion(ctx, c.router)
+	return err == nil && !version.Less(base.VersionPurges), err
+}
+
+// collectTombstones purges all members and the index, and deletes the tombstones that are no longer needed.
+func (c *Controller) collectTombstones(clean purged) error {
+	members, err := c.tombstoneMembers(clean)
+	if err != nil || len(clean) == 0 {
+		return err
+	}
+	err = c.purge(clean, members)
+	// A surviving range may have moved a replica to a node after that node's report. So all must report once more, at
+	// the same time.
+	final := purged{}
+	for ks := range clean {
+		indexed, indexErr := c.purgeIndex(ks)
+		if err = errors.Join(err, indexErr); indexErr == nil && !indexed && clean.all(ks, members) {
+			final[ks] = map[base.NodeID]bool{}
+		}
+	}
+	err = errors.Join(err, c.purge(final, members))
+	for ks := range final {
+		if clean[ks] = final[ks]; final.all(ks, members) {
+			err = errors.Join(err, c.deleteTombstone(ks))
+		}
+	}
+	return err
+}
+
+func (p purged) all(ks base.KeyspaceID, nodes []base.NodeID) bool {
+	return !slices.ContainsFunc(nodes, func(n base.NodeID) bool { return !p[ks][n] })
+}
+
+// tombstoneMembers reads the tombstones into clean. If there are any, it returns the nodes that run or may return.
+func (c *Controller) tombstoneMembers(clean purged) (members []base.NodeID, err error) {
+	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
+	defer cancel()
+	if err := c.readTombstones(ctx, clean); err != nil || len(clean) == 0 {
+		return nil, err
+	}
+	records, err := systable.Nodes(ctx, c.router)
+	members = []base.NodeID{c.cfg.Node} // a founder writes its record after its start
+	for _, n := range records {
+		if id := base.NodeID(n.NodeId); id != c.cfg.Node && !liveness.IsFinal(n.State) {
+			members = append(members, id)
+		}
+	}
+	return members, err
+}
+
+// readTombstones makes the keyspaces in clean those that have a tombstone.
+func (c *Controller) readTombstones(ctx context.Context, clean purged) error {
 	dropped, err := systable.Tombstones(ctx, c.router)
 	if err != nil {
 		return err
 	}
-	pending := slices.DeleteFunc(slices.Clone(dropped), func(ks base.KeyspaceID) bool { return clean[ks] })
-	for _, ks := range pending {
-		clean[ks] = true
-	}
-	if len(pending) > 0 { // Views reads the disk for each replica that hibernates
-		for id, v := range c.store.Views() {
-			if ks := base.KeyspaceID(v.Descriptor.KeyspaceId); slices.Contains(pending, ks) {
-				c.cfg.Logger.Info("removing replica", "range", id, "reason", "keyspace dropped", "keyspace", ks)
-				c.router.Forget(v.Descriptor)
-				c.store.RemoveReplica(id)
-				delete(clean, ks) // the removal has no effect on a replica that has not started yet
-			}
+	maps.DeleteFunc(clean, func(ks base.KeyspaceID, _ map[base.NodeID]bool) bool {
+		return !slices.Contains(dropped, ks)
+	})
+	for _, ks := range dropped {
+		if clean[ks] == nil {
+			clean[ks] = map[base.NodeID]bool{}
 		}
 	}
-	if st, _ := c.store.State(base.RangeSys); st.Role != raftgroup.Leader {
-		return nil
+	return nil
+}
+
+// purge asks nodes in parallel to purge the keyspaces for which they are not clean yet, and records their reports.
+func (c *Controller) purge(clean purged, nodes []base.NodeID) error {
+	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
+	defer cancel()
+	requests, errs := make([]nodepb.PurgeKeyspacesRequest, len(nodes)), make([]error, len(nodes))
+	responses := make([]*nodepb.PurgeKeyspacesResponse, len(nodes))
+	var wg sync.WaitGroup
+	for i, n := range nodes {
+		req := &requests[i]
+		for ks := range clean {
+			if !clean[ks][n] {
+				req.KeyspaceIds = append(req.KeyspaceIds, uint64(ks))
+			}
+		}
+		switch {
+		case len(req.KeyspaceIds) == 0:
+		case n == c.cfg.Node:
+			wg.Go(func() { responses[i], errs[i] = c.PurgeKeyspaces(ctx, req) })
+		default:
+			wg.Go(func() { responses[i], errs[i] = nodepb.NewRangesClient(c.router.Conn(n)).PurgeKeyspaces(ctx, req) })
+		}
 	}
-	for _, ks := range dropped {
-		err = errors.Join(err, c.keyspaces.dropIndexed(ctx, ks, map[uint64]bool{}, func() error { return nil }))
+	wg.Wait()
+	for i, n := range nodes {
+		if errs[i] != nil {
+			errs[i] = fmt.Errorf("%s: %w", n, errs[i])
+			continue
+		}
+		for _, ks := range requests[i].KeyspaceIds {
+			clean[base.KeyspaceID(ks)][n] = !slices.Contains(responses[i].Held, ks)
+		}
 	}
-	return err
+	return errors.Join(errs...)
+}
+
+// PurgeKeyspaces implements nodepb.RangesServer. A keyspace that it does not report stays absent after a crash.
+func (c *Controller) PurgeKeyspaces(
+	ctx context.Context, req *nodepb.PurgeKeyspacesRequest,
+) (*nodepb.PurgeKeyspacesResponse, error) {
+	for _, id := range req.KeyspaceIds {
+		if ks := base.KeyspaceID(id); ks.Number() < base.FirstFreeID {
+			return nil, status.Errorf(codes.FailedPrecondition, "cannot purge %s: every cluster needs it", ks)
+		}
+	}
+	held := map[uint64]bool{}
+	for id, v := range c.store.Views() {
+		if ks := v.Descriptor.KeyspaceId; slices.Contains(req.KeyspaceIds, ks) {
+			c.cfg.Logger.Info("removing replica", "range", id, "reason", "keyspace dropped",
+				"keyspace", base.KeyspaceID(ks))
+			c.router.Forget(v.Descriptor)
+			c.store.RemoveReplica(id) // later, and without effect on a replica that has not started yet
+			held[ks] = true
+		}
+	}
+	return &nodepb.PurgeKeyspacesResponse{Held: slices.Sorted(maps.Keys(held))}, c.store.SyncRemovals(ctx)
+}
+
+// purgeIndex deletes the ranges of a keyspace that have published themselves again, and reports whether there were any.
+func (c *Controller) purgeIndex(ks base.KeyspaceID) (found bool, err error) {
+	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
+	defer cancel()
+	gone := map[uint64]bool{}
+	err = c.keyspaces.dropIndexed(ctx, ks, gone, func() error { return nil })
+	return len(gone) > 0, err
+}
+
+func (c *Controller) deleteTombstone(ks base.KeyspaceID) error {
+	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
+	defer cancel()
+	var t systable.Txn
+	t.Delete(systable.TombstoneKey(ks))
+	if _, err := t.Commit(ctx, c.router); err != nil {
+		return err
+	}
+	c.cfg.Logger.Info("dropped keyspace is gone from all nodes", "keyspace", ks)
+	return nil
 }

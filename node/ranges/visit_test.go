@@ -208,13 +208,31 @@ func TestPartitionedRangeIsDeletedByTombstone(t *testing.T) {
 	txn.Put(systable.TombstoneKey(100), nil)
 	_, err := txn.Commit(t.Context(), w.c.router)
 	must(t, err)
-	clean := map[base.KeyspaceID]bool{}
-	if must(t, w.c.applyTombstones(clean)); clean[100] {
-		t.Error("the keyspace counts as clean before its replica is known to be gone")
+	setNode := func(state metapb.NodeState) { // n2 never answers
+		var txn systable.Txn
+		txn.PutMessage(systable.NodeKey(2), &metapb.NodeRecord{NodeId: 2, State: state})
+		_, err := txn.Commit(t.Context(), w.c.router)
+		must(t, err)
 	}
+	clean := purged{}
+	collect := func(when string, want int) {
+		t.Helper()
+		collectErr := w.c.collectTombstones(clean)
+		if got, err := systable.Tombstones(t.Context(), w.c.router); err != nil || len(got) != want {
+			t.Fatalf("%s: got tombstones %v, errors %v and %v; want %d", when, got, collectErr, err, want)
+		}
+	}
+	collect("before the replica is known to be gone", 1)
 	w.until("the replica is removed", func() bool { return !w.s.Has(dropped) })
-	if must(t, w.c.applyTombstones(clean)); !clean[100] {
-		t.Error("the keyspace does not count as clean without a replica")
-	}
+	setNode(metapb.NodeState_NODE_STATE_FAILED)
+	collect("while a member is down", 1)
+
+	const late = base.RangeID(202)
+	must(t, w.s.CreateReplicas(store.FirstDescriptor(late, 100, 1)))
+	w.until("the late replica runs", func() bool { _, ok := w.s.State(late); return ok })
+	setNode(metapb.NodeState_NODE_STATE_LEFT)
+	collect("after a replica has arrived at a node that was clean", 1)
+	w.until("the late replica is removed", func() bool { return !w.s.Has(late) })
+	collect("when no member has a replica", 0)
 	w.put(other, "still", "here")
 }

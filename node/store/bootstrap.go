@@ -1,6 +1,7 @@
 package store
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -127,6 +128,20 @@ func (s *Store) writeIfNew(b engine.Batch, d *metapb.RangeDescriptor) (bool, err
 func (s *Store) RemoveReplica(id base.RangeID) {
 	if st, ok := s.State(id); ok {
 		s.Removed(id, st.Replica, MergedTombstone)
+	}
+}
+
+// SyncRemovals waits until the removal of each replica that is no longer visible is durable.
+func (s *Store) SyncRemovals(ctx context.Context) error {
+	durable := make(chan struct{})
+	s.lifecycleMu.Lock() // a worker holds it from hiding a replica until it has written the deletion
+	s.syncWrite(pendingSync{onDurable: func() { close(durable) }})
+	s.lifecycleMu.Unlock()
+	select {
+	case <-durable:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
 	}
 }
 

@@ -24,7 +24,7 @@ func KeyspaceKey(name string) []byte { return []byte(keyspacePrefix + name) }
 const tombstonePrefix = "dropped/"
 
 // TombstoneKey returns the key that marks a keyspace as dropped, if some of its ranges may have survived. The value is its name, for operators.
-// It is never deleted.
+// It is deleted when no member has a replica of the keyspace.
 func TombstoneKey(ks base.KeyspaceID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(tombstonePrefix), uint64(ks))
 }
