@@ -118,7 +118,11 @@ func (c *coordinator) attempt() (revision int64, err error) {
 	if err := c.plan(); err != nil {
 		return 0, err
 	}
-	prepared, err := c.prepare()
+	prepare := c.prepare
+	if len(c.parts) > MaxRanges {
+		prepare = c.prepareWide
+	}
+	prepared, err := prepare()
 	if err != nil {
 		return 0, err
 	}

@@ -6,6 +6,9 @@ import "time"
 const (
 	// MaxRanges limits the ranges of a transaction: 64 GiB of data. Under contention they are locked one after the other, which takes seconds for as many.
 	MaxRanges = 1024
+	// wideBatch is the number of ranges that a transaction over more than MaxRanges prepares at once: enough to share
+	// syncs, and few enough to repeat if one of them is busy.
+	wideBatch = 512
 	// maxPartsBytes limits the parts of a transaction together. A comparison over many ranges is copied into each, so a request of one megabyte could put a
 	// gigabyte into the logs.
 	maxPartsBytes = 64 << 20

@@ -30,6 +30,9 @@ func (c *coordinator) plan() error {
 	if err != nil {
 		return err
 	}
+	if len(ranges) > MaxRanges {
+		c.patience = maxPatience // it takes seconds, and each attempt holds up all writers
+	}
 	c.parts = nil
 	id, size := c.NewID(), 0
 	for _, r := range ranges {

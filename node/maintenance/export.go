@@ -7,8 +7,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-
 	"github.com/cairndb/cairn/api/archivepb"
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/api/rangepb"
@@ -27,7 +25,7 @@ func (r *Replicas) Fix(ctx context.Context, ks base.KeyspaceID) (int64, error) {
 	if splits, err := r.Splits(ctx, ks); err != nil {
 		return 0, err
 	} else if splits {
-		return r.FixRevision(ctx, ks, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+		return r.FixKeyspace(ctx, ks)
 	}
 	resp, err := r.export(ctx, ks, nil, nil, &archivepb.ExportRequest{})
 	return resp.GetRevision(), err

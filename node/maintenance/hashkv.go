@@ -72,7 +72,7 @@ func (h *keyspaceHash) page(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
 	defer cancel()
 	if h.revision == 0 && h.splits { // choose a revision that all ranges have reached
-		fixed, err := h.r.FixRevision(ctx, h.ks, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+		fixed, err := h.r.FixKeyspace(ctx, h.ks)
 		if err != nil {
 			return err
 		}

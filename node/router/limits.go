@@ -14,6 +14,8 @@ const (
 	maxCommandBytes = base.MaxFrameBytes - 1<<20
 	// versionPoll is how often a request checks whether this node has stored the cluster's version, which takes up to a second.
 	versionPoll = 20 * time.Millisecond
+	// indexPage limits the descriptors in one read of the index: about 100 KB.
+	indexPage = 1000
 	// subsumedRanges limits the subsumed ranges that a node remembers, to redirect requests for them.
 	subsumedRanges = 10_000
 	// leaderPatience is how long a node may reach no leader of a range before it rejects requests to it: enough to discover that the range, its index

@@ -2,6 +2,8 @@ package router
 
 import (
 	"context"
+	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -9,7 +11,9 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/multirange"
+	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/raftgroup"
 )
@@ -26,6 +30,48 @@ func (r *Router) readSeveral(ctx context.Context, ks base.KeyspaceID, req *pb.Ra
 func (r *Router) FixRevision(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (int64, error) {
 	resp, err := r.runMultiRange(ctx, ks, multirange.NewFix(ks, req, r.newBarrier()))
 	return resp.GetHeader().GetRevision(), err
+}
+
+// FixKeyspace is FixRevision for a whole keyspace with any number of ranges. It looks up all ranges first, so that
+// it does not hold up writers meanwhile.
+func (r *Router) FixKeyspace(ctx context.Context, ks base.KeyspaceID) (int64, error) {
+	ranges, err := r.learnAll(ctx, ks)
+	if err != nil {
+		return 0, err
+	}
+	all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
+	if ranges <= txn.MaxRanges {
+		return r.FixRevision(ctx, ks, all)
+	}
+	// The first write barriers could expire before the last are granted. The locks of a transaction last longer.
+	return coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) {
+		return txn.FixRevision(x, all.Key, all.RangeEnd)
+	})
+}
+
+// learnAll caches the descriptors that the index has for a keyspace, and returns their number.
+func (r *Router) learnAll(ctx context.Context, ks base.KeyspaceID) (ranges int, err error) {
+	index, ok := route.IndexKeyspace(ks)
+	if !ok {
+		return 1, nil
+	}
+	for start, end := route.IndexSpan(ks, nil); ; {
+		page, err := r.Range(ctx, index, &pb.RangeRequest{Key: start, RangeEnd: end, Limit: indexPage})
+		if err != nil {
+			return 0, err
+		}
+		for _, kv := range page.Kvs {
+			d, err := desc.Decode(kv.Value)
+			if err != nil {
+				return 0, &base.Corruption{Where: fmt.Sprintf("index entry %q", kv.Key), Cause: err}
+			}
+			r.Learn(d)
+			start = append(slices.Clip(kv.Key), 0)
+		}
+		if ranges += len(page.Kvs); !page.More {
+			return ranges, nil
+		}
+	}
 }
 
 func (r *Router) newBarrier() raftgroup.BarrierID {

@@ -1,0 +1,66 @@
+package txn
+
+import (
+	"slices"
+
+	"github.com/cairndb/cairn/api/kvpb"
+)
+
+// prepareWide is prepare for more than MaxRanges ranges, which only FixRevision may have. Locking so many one after the
+// other would hold up their writers for minutes, and among so many, one is nearly always busy.
+//
+// So it prepares batches in key order. If a range is busy, it keeps the earlier ranges, releases the later ones, and
+// queues there. As in prepare, it thus waits only while all its locks are in earlier ranges.
+func (c *coordinator) prepareWide() (prepared []*kvpb.TxnPrepareResponse, err error) {
+	for n := 1; len(prepared) < len(c.parts); { // the anchor range is first, and alone
+		batch := c.parts[len(prepared):min(len(prepared)+n, len(c.parts))]
+		locked, err := c.prepareBatch(batch)
+		if err != nil {
+			return nil, err
+		}
+		if prepared, n = append(prepared, locked...), wideBatch; len(locked) < len(batch) {
+			n = 1
+		}
+		if err := c.Pause(0); err != nil { // the client may have gone
+			return nil, err
+		}
+	}
+	return prepared, nil
+}
+
+// prepareBatch prepares parts in parallel, and returns the responses before the first busy range. It releases the
+// others.
+func (c *coordinator) prepareBatch(batch []*kvpb.TxnPrepare) (locked []*kvpb.TxnPrepareResponse, failure error) {
+	var round, releases []Proposal
+	for _, p := range batch {
+		p.InOrder = len(batch) == 1
+		round = append(round, Proposal{p.Start, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: p}}})
+	}
+	kept := len(c.held)
+	for i, r := range c.ProposeAll(round) {
+		p := batch[i]
+		resp, _ := r.Response.(*kvpb.TxnPrepareResponse)
+		if resp.GetCeiling() > 0 || isAmbiguous(r.Err) {
+			c.held = append(c.held, p)
+		}
+		switch {
+		case r.Err != nil || resp.Ceiling == 0 && (!resp.Busy || p.InOrder):
+			failure = addFailure(failure, r.Err)
+		case resp.Ceiling == 0:
+		case len(locked) == i:
+			locked = append(locked, resp)
+		default:
+			releases = append(releases, resolve(p.Id, p.Start, nil))
+		}
+	}
+	if failure != nil || len(releases) == 0 {
+		return locked, failure
+	}
+	for _, r := range c.ProposeAll(releases) {
+		if r.Err != nil { // a release that is still on its way could end the next intent of this attempt
+			return nil, addFailure(nil, r.Err)
+		}
+	}
+	c.held = slices.Delete(c.held, kept+len(locked), len(c.held))
+	return locked, nil
+}
