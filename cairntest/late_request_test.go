@@ -3,6 +3,7 @@ package cairntest_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"sync/atomic"
 	"testing"
 
@@ -156,32 +157,48 @@ func TestFailedLockDeletesKeyWithUnknownToken(t *testing.T) {
 	}
 }
 
-// The request of a failed Lock may arrive after its clean-up. Lock documents the remedy.
-func TestCloseRemovesKeyOfLateLock(t *testing.T) {
-	ctx := testContext(t)
-	c, d := startWithDelayer(t)
-	s := mustSession(t, ctx, c)
-	short, cancel := context.WithCancel(ctx)
-	defer cancel()
-	d.captureNext(cancel)
-	var ambiguous *client.Ambiguous
-	if _, err := s.Mutex("m").Lock(short); !errors.As(err, &ambiguous) {
-		t.Fatalf("Lock without a response: got %v, want *Ambiguous", err)
-	}
-	if err := d.deliver(ctx); err != nil {
-		t.Fatal(err)
-	}
-	other := mustSession(t, ctx, c).Mutex("m")
-	if _, held, err := other.TryLock(ctx); err != nil || held {
-		t.Errorf("TryLock after the late request: held %v, %v; want false", held, err)
-	}
-	if err := s.Close(ctx); err != nil {
-		t.Fatal(err)
-	}
-	if err := d.deliver(ctx); err == nil {
-		t.Error("request after Close: got no error")
-	}
-	if _, held, err := other.TryLock(ctx); err != nil || !held {
-		t.Errorf("TryLock after Close: held %v, %v; want true", held, err)
+// The request that enters the queue arrives after the session has left it. The next owner must not wait for the
+// session.
+func TestLateRequestDoesNotLeaveSessionQueued(t *testing.T) {
+	const name = "m"
+	for call, leave := range map[string]func(context.Context, *client.Session, *delayer) error{
+		"failed Lock": func(ctx context.Context, s *client.Session, d *delayer) error {
+			ctx, cancel := context.WithCancel(ctx)
+			defer cancel()
+			d.captureNext(cancel)
+			_, err := s.Mutex(name).Lock(ctx)
+			if _, ambiguous := errors.AsType[*client.Ambiguous](err); !ambiguous {
+				return fmt.Errorf("got %v, want *Ambiguous", err)
+			}
+			return nil
+		},
+		"repeated Campaign": func(ctx context.Context, s *client.Session, d *delayer) error {
+			d.captureNext(func() {})
+			e := s.Election(name)
+			if _, err := e.Campaign(ctx, nil); err != nil {
+				return err
+			}
+			return e.Resign(ctx)
+		},
+	} {
+		t.Run(call, func(t *testing.T) {
+			ctx := testContext(t)
+			c, d := startWithDelayer(t)
+			if err := leave(ctx, mustSession(t, ctx, c), d); err != nil {
+				t.Fatal(err)
+			}
+			for range 2 { // there may be several late requests
+				if err := d.deliver(ctx); err != nil {
+					t.Fatal(err)
+				}
+				next := mustSession(t, ctx, c).Mutex(name)
+				if _, err := next.Lock(ctx); err != nil {
+					t.Fatalf("Lock of another session: %v", err)
+				}
+				if err := next.Unlock(ctx); err != nil {
+					t.Fatal(err)
+				}
+			}
+		})
 	}
 }

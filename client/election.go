@@ -19,7 +19,7 @@ func (s *Session) Election(name string) *Election {
 var ErrNotLeader = errors.New("session is not the leader")
 
 // Campaign waits until the session is the leader. The value is visible to others, for example an address. The token is larger than that of any
-// previous leader; Session explains how to use it. After an error, close the session, as for Mutex.Lock.
+// previous leader; Session explains how to use it. It fails like Mutex.Lock.
 func (e *Election) Campaign(ctx context.Context, value []byte) (token int64, err error) {
 	return e.acquire(ctx, value, true, e.Proclaim)
 }

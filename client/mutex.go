@@ -19,14 +19,13 @@ func (s *Session) Mutex(name string) *Mutex { return &Mutex{contender{s: s, pref
 
 // Lock waits for the lock. The token is larger than that of any previous owner; Session explains how to use it.
 //
-// If Lock fails, even because ctx has ended, close the session. Lock tries to leave the queue, but a request that is still in flight may queue the session
-// afterwards. The session then blocks all others until it unlocks or ends. So does a request that Lock has repeated after a broken connection, if the
-// original arrives after Unlock.
+// If Lock fails, the session leaves the queue. If a request of Lock gets no response, it may queue the session later.
+// The session then notices that, and leaves the queue again.
 func (m *Mutex) Lock(ctx context.Context) (token int64, err error) {
 	return m.acquire(ctx, nil, true, nil)
 }
 
-// TryLock acquires the lock unless another session holds it or waits for it. After an error, close the session, as for Lock.
+// TryLock acquires the lock unless another session holds it or waits for it. It fails like Lock.
 func (m *Mutex) TryLock(ctx context.Context) (token int64, held bool, err error) {
 	token, err = m.acquire(ctx, nil, false, nil)
 	if errors.Is(err, errHeld) {
@@ -35,8 +34,8 @@ func (m *Mutex) TryLock(ctx context.Context) (token int64, held bool, err error)
 	return token, err == nil, err
 }
 
-// Unlock releases the lock that this Mutex holds. It is safe to repeat. After an error, the session may or may not hold the lock: repeat
-// Unlock, or close the session. A late request of Unlock never releases a lock that the session has acquired since.
+// Unlock releases the lock that this Mutex holds. It is safe to repeat. After an error, the session releases the lock
+// in the background. A late request of Unlock never releases a lock that the session has acquired since.
 func (m *Mutex) Unlock(ctx context.Context) error { return m.leave(ctx) }
 
 var errHeld = errors.New("lock held by another session")
@@ -47,6 +46,8 @@ type contender struct {
 	s      *Session
 	prefix string
 	token  int64 // create revision of the session's key; 0 until it is known
+
+	sweeper bool // it never enters the queue, and only deletes a key that no other contender claims
 }
 
 func (c *contender) key() string { return fmt.Sprintf("%s%x", c.prefix, c.s.lease.ID) }
@@ -119,6 +120,9 @@ func (c *contender) enter(ctx context.Context, qk *queueKey, value []byte) (firs
 			Then: Do(PutLeasedOp(key, value, c.s.lease.ID), oldest),
 			Else: Do(GetOp(key), oldest),
 		})
+		if _, late := errors.AsType[*Ambiguous](err); late {
+			c.s.startSweeper(c.prefix)
+		}
 		return err
 	})
 	if err != nil {
@@ -182,15 +186,20 @@ func (c *contender) confirm(ctx context.Context) ([]byte, error) {
 }
 
 // leave gives up the contender's claim, and deletes the session's key if no other contender of the session claims it.
-func (c *contender) leave(ctx context.Context) error {
+func (c *contender) leave(ctx context.Context) (err error) {
 	qk, _ := c.s.claim(c)
+	defer func() {
+		if err != nil && !c.sweeper {
+			c.s.startSweeper(c.prefix)
+		}
+	}()
 	if err := qk.lock(ctx); err != nil {
 		c.s.release(c)
 		return err
 	}
 	defer qk.unlock()
 	defer c.s.release(c) // before the next contender checks whether it is the last one
-	if c.s.shared(qk) {
+	if c.s.shared(qk, c) {
 		return nil
 	}
 	return c.remove(ctx, qk)

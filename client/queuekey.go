@@ -1,6 +1,10 @@
 package client
 
-import "context"
+import (
+	"context"
+
+	"github.com/cairndb/cairn/internal/base"
+)
 
 // queueKey is the key of a session in one queue. All contenders of the session with the same prefix claim the same key, so only the last of them
 // may delete it.
@@ -39,11 +43,16 @@ func (s *Session) claim(c *contender) (qk *queueKey, before bool) {
 	return qk, before
 }
 
-// shared reports whether more than one contender claims a key.
-func (s *Session) shared(qk *queueKey) bool {
+// shared reports whether another contender than c needs a key.
+func (s *Session) shared(qk *queueKey, c *contender) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return len(qk.claims) > 1
+	for other := range qk.claims {
+		if other != c && !other.sweeper {
+			return true
+		}
+	}
+	return false
 }
 
 // release removes a contender.
@@ -53,5 +62,32 @@ func (s *Session) release(c *contender) {
 	qk := s.queued[c.prefix]
 	if delete(qk.claims, c); len(qk.claims) == 0 && !qk.deleting {
 		delete(s.queued, c.prefix)
+	}
+}
+
+// startSweeper starts or restarts the sweeper of a queue, after a request that may leave the session in it unnoticed.
+// No comparison can stop a late request that creates a key, and nothing limits its delay. So the sweeper runs for the
+// rest of the session, at the cost of one watch.
+func (s *Session) startSweeper(prefix string) {
+	ctx, cancel := context.WithCancel(s.ctx)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if stop := s.sweepers[prefix]; stop != nil {
+		stop()
+	}
+	s.sweepers[prefix] = cancel
+	go (&contender{s: s, prefix: prefix, sweeper: true}).sweep(ctx)
+}
+
+// sweep deletes the session's key whenever it exists without a contender, until ctx ends.
+func (c *contender) sweep(ctx context.Context) {
+	for wait := base.ReconnectMin; ctx.Err() == nil; wait = min(2*wait, base.ReconnectMax) {
+		// The first update has no events. It covers a key that was written before the watch began.
+		for _, err := range c.s.kv.Watch(ctx, WatchOptions{Span: Key(c.key()), NoDelete: true}) {
+			if err != nil || c.leave(ctx) != nil {
+				break
+			}
+		}
+		pause(ctx, wait)
 	}
 }

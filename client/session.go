@@ -35,8 +35,9 @@ type Session struct {
 	kept instant  // send time of the last answered keep-alive
 	sent *instant // send time of the pending keep-alive; nil if none
 
-	mu     sync.Mutex
-	queued map[string]*queueKey // by prefix, for the locks and elections in which the session takes part
+	mu       sync.Mutex
+	queued   map[string]*queueKey          // by prefix, for the locks and elections in which the session takes part
+	sweepers map[string]context.CancelFunc // by prefix; see startSweeper
 }
 
 // NewSession grants a lease and keeps it alive. Others may have to wait up to ttl for the locks of a session that fails. 0 means
@@ -51,6 +52,7 @@ func (k KV) NewSession(ctx context.Context, ttl time.Duration) (*Session, error)
 		return nil, err
 	}
 	s := &Session{kv: k, lease: l, kept: began, queued: make(map[string]*queueKey)}
+	s.sweepers = make(map[string]context.CancelFunc)
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
 	k.c.keepAlive(s)
 	return s, nil
