@@ -209,8 +209,11 @@ func (x *LockResponse) GetRev() int64 {
 }
 
 type UnlockRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // from LockResponse
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"` // from LockResponse
+	// From LockResponse. If it is set, a request that arrives late cannot release a later lock of the same lease, which
+	// has the same key. etcd ignores it.
+	Rev           int64 `protobuf:"varint,2,opt,name=rev,proto3" json:"rev,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -250,6 +253,13 @@ func (x *UnlockRequest) GetKey() []byte {
 		return x.Key
 	}
 	return nil
+}
+
+func (x *UnlockRequest) GetRev() int64 {
+	if x != nil {
+		return x.Rev
+	}
+	return 0
 }
 
 type UnlockResponse struct {
@@ -313,9 +323,10 @@ const file_api_lockpb_lock_proto_rawDesc = "" +
 	"\fLockResponse\x120\n" +
 	"\x06header\x18\x01 \x01(\v2\x18.v3lockpb.ResponseHeaderR\x06header\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12\x10\n" +
-	"\x03rev\x18\x03 \x01(\x03R\x03rev\"!\n" +
+	"\x03rev\x18\x03 \x01(\x03R\x03rev\"3\n" +
 	"\rUnlockRequest\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key\"B\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x10\n" +
+	"\x03rev\x18\x02 \x01(\x03R\x03rev\"B\n" +
 	"\x0eUnlockResponse\x120\n" +
 	"\x06header\x18\x01 \x01(\v2\x18.v3lockpb.ResponseHeaderR\x06header2z\n" +
 	"\x04Lock\x125\n" +

@@ -54,17 +54,13 @@ func (s *electionService) Campaign(ctx context.Context, req *electionpb.Campaign
 		return nil, err
 	}
 	c := s.queue(ctx, req.Name, lease)
-	header, was, owns, err := c.enqueue(ctx, req.Value)
-	if err == nil && !owns {
-		header, err = c.waitOwned(ctx)
-	}
-	if err == nil && was != nil {
+	adopt := func(ctx context.Context, was *mvccpb.KeyValue) (*pb.ResponseHeader, error) {
 		if bytes.Equal(was.Value, req.Value) {
-			header, err = c.adopt(ctx, was)
-		} else {
-			header, err = c.proclaim(ctx, req.Value) // adopts the key too, so it must follow the wait
+			return c.adopt(ctx, was)
 		}
+		return c.proclaim(ctx, req.Value)
 	}
+	header, err := c.acquire(ctx, req.Value, adopt)
 	if err != nil {
 		return nil, err
 	}
@@ -109,12 +105,11 @@ func (s *electionService) Resign(ctx context.Context, req *electionpb.ResignRequ
 	if req.Leader == nil {
 		return nil, errLeaderMissing
 	}
-	c := s.queueOf(ctx, req.Leader)
-	resp, err := c.resign(ctx)
+	header, err := s.queueOf(ctx, req.Leader).release(ctx, true)
 	if err != nil {
 		return nil, err
 	}
-	return &electionpb.ResignResponse{Header: electionHeader(resp.Header)}, nil
+	return &electionpb.ResignResponse{Header: electionHeader(header)}, nil
 }
 
 // Leader returns the current leader's key and value.

@@ -25,24 +25,19 @@ func (s *lockService) Lock(ctx context.Context, req *lockpb.LockRequest) (*lockp
 		return nil, err
 	}
 	c := s.queue(ctx, req.Name, lease)
-	header, was, owns, err := c.enqueue(ctx, nil)
-	if err == nil && !owns {
-		header, err = c.waitOwned(ctx)
-	}
-	if err == nil && was != nil {
-		header, err = c.adopt(ctx, was)
-	}
+	header, err := c.acquire(ctx, nil, c.adopt)
 	if err != nil {
 		return nil, err
 	}
 	return &lockpb.LockResponse{Header: lockHeader(header), Key: c.key, Rev: c.createRev}, nil
 }
 
-// Unlock deletes the key.
+// Unlock deletes the key. etcd's clients do not name its create revision.
 func (s *lockService) Unlock(ctx context.Context, req *lockpb.UnlockRequest) (*lockpb.UnlockResponse, error) {
-	resp, err := s.kv.DeleteRange(ctx, &pb.DeleteRangeRequest{Key: req.Key})
+	c := &lockQueue{kv: &s.kv, key: req.Key, createRev: req.Rev}
+	header, err := c.release(ctx, req.Rev != 0)
 	if err != nil {
 		return nil, err
 	}
-	return &lockpb.UnlockResponse{Header: lockHeader(resp.Header)}, nil
+	return &lockpb.UnlockResponse{Header: lockHeader(header)}, nil
 }

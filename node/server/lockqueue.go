@@ -2,6 +2,7 @@ package server
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -20,8 +21,9 @@ import (
 // The create revision of the owner's key is its fencing token: later owners have higher ones. That holds in several ranges too, because the
 // transaction that writes the key also reads the prefix, so its revision is above those of all ranges of the queue.
 //
-// Calls with the same lease share a key, and the call that created it may fail long after its retry has succeeded. So the creator deletes the key only
-// at version 1, and any other call succeeds only at a later version (adopt).
+// Calls with the same lease share a key, and the deletion of one call may take effect long after a later call has
+// succeeded. So a deletion names the version of the key that its call has seen, and a call that finds the key succeeds
+// only at a later version (adopt).
 type lockQueue struct {
 	kv *kvService
 	ks base.KeyspaceID
@@ -78,6 +80,38 @@ func (c *lockQueue) oldest() *pb.RangeRequest {
 	return &pb.RangeRequest{Key: c.prefix, RangeEnd: prefixEnd(c.prefix), Limit: 1, SortTarget: pb.RangeRequest_CREATE, SortOrder: pb.RangeRequest_ASCEND}
 }
 
+// acquire queues the lease and waits until its key owns. If the key exists already, acquire passes it to adopt then.
+func (c *lockQueue) acquire(ctx context.Context, value []byte, adopt adoptFunc) (*pb.ResponseHeader, error) {
+	for again := true; ; again = false {
+		if err := ctx.Err(); err != nil {
+			return nil, err
+		}
+		// A write that was sent takes effect even if the client goes. Only its response tells which key to delete then.
+		h, was, owns, err := c.enqueue(context.WithoutCancel(ctx), value)
+		if err != nil {
+			return nil, err
+		}
+		if !owns {
+			h, err = c.waitOwned(ctx)
+		}
+		if err = cmp.Or(err, ctx.Err()); err != nil {
+			c.abandon(ctx)
+			return nil, err
+		}
+		if was == nil {
+			return h, nil
+		}
+		h, err = adopt(ctx, was)
+		if deleted := errors.Is(err, errSessionExpired) || errors.Is(err, errNotElected); !deleted || !owns || !again {
+			return h, err
+		}
+		// The late deletion of an earlier call has removed the key just now.
+	}
+}
+
+// adoptFunc rewrites a key that another call created, and that is first in the queue.
+type adoptFunc func(ctx context.Context, was *mvccpb.KeyValue) (*pb.ResponseHeader, error)
+
 // enqueue writes the key unless the lease has one already. It returns the previous key, if any, and whether this one owns now.
 func (c *lockQueue) enqueue(ctx context.Context, value []byte) (h *pb.ResponseHeader, was *mvccpb.KeyValue, owns bool, err error) {
 	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{
@@ -116,40 +150,69 @@ func (c *lockQueue) wait(ctx context.Context) error {
 	}
 }
 
-// waitOwned waits until the key owns, and returns the header of a read that confirms it. On an error, it deletes the key if this call created it
-// and no other has adopted it, even if the client has gone.
-func (c *lockQueue) waitOwned(ctx context.Context) (h *pb.ResponseHeader, err error) {
-	if err = c.wait(ctx); err == nil {
-		h, err = c.readOwned(ctx) // the lease may have expired meanwhile
+// waitOwned waits until the key owns, and returns the header of a read that confirms it.
+func (c *lockQueue) waitOwned(ctx context.Context) (*pb.ResponseHeader, error) {
+	if err := c.wait(ctx); err != nil {
+		return nil, err
 	}
-	if err != nil && c.created {
-		// On failure the key is deleted with its lease.
-		_, _ = c.kv.txnWithin(context.WithoutCancel(ctx), &pb.TxnRequest{Compare: c.unadopted(), Success: []*pb.RequestOp{opDelete(c.key)}})
-	}
-	return h, err
+	return c.readOwned(ctx) // the lease may have expired meanwhile
 }
 
-// unadopted returns comparisons that succeed if the key is still the same, and was not written since its creation.
-func (c *lockQueue) unadopted() []*pb.Compare {
+// abandon deletes the key if this call created it and no other has adopted it, even if the client has gone.
+func (c *lockQueue) abandon(ctx context.Context) {
+	if c.created {
+		_, _ = c.deleteIf(context.WithoutCancel(ctx), c.atVersion(1)...) // on failure the key is deleted with its lease
+	}
+}
+
+func (c *lockQueue) deleteIf(ctx context.Context, all ...*pb.Compare) (*pb.TxnResponse, error) {
+	return c.kv.txnWithin(ctx, &pb.TxnRequest{Compare: all, Success: []*pb.RequestOp{opDelete(c.key)}})
+}
+
+// atVersion returns comparisons that succeed if the key is still the same, and has the given version.
+func (c *lockQueue) atVersion(version int64) []*pb.Compare {
 	return []*pb.Compare{
 		c.compareCreated(pb.Compare_EQUAL, c.createRev),
-		{Result: pb.Compare_EQUAL, Target: pb.Compare_VERSION, Key: c.key, TargetUnion: &pb.Compare_Version{Version: 1}},
+		{
+			Result: pb.Compare_EQUAL, Target: pb.Compare_VERSION, Key: c.key,
+			TargetUnion: &pb.Compare_Version{Version: version},
+		},
 	}
 }
 
-// adopt rewrites a key that another call created, with the same value, so that a failure of that call no longer deletes it. The key must be first in
-// the queue: if a waiting call adopted it and then failed too, no call would delete it.
+// adopt rewrites a key that another call created, with the same value, so that no earlier call deletes it any more. The
+// key must be first in the queue: if a waiting call adopted it and then failed too, no call would delete it.
 func (c *lockQueue) adopt(ctx context.Context, was *mvccpb.KeyValue) (*pb.ResponseHeader, error) {
-	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{Compare: c.unadopted(), Success: []*pb.RequestOp{opPut(&pb.PutRequest{Key: c.key, Value: was.Value, Lease: c.lease})}})
+	rewrite := []*pb.RequestOp{opPut(&pb.PutRequest{Key: c.key, Value: was.Value, Lease: c.lease})}
+	resp, err := c.kv.txnWithin(ctx, &pb.TxnRequest{Compare: c.atVersion(was.Version), Success: rewrite})
 	if err != nil || resp.Succeeded {
 		return resp.GetHeader(), err
 	}
-	return c.readOwned(ctx) // adopted already, or deleted
+	return c.readOwned(ctx) // rewritten already, or deleted
 }
 
-// resign deletes the key if it is still the same.
-func (c *lockQueue) resign(ctx context.Context) (*pb.TxnResponse, error) {
-	return c.kv.txnWithin(ctx, &pb.TxnRequest{Compare: []*pb.Compare{c.compareCreated(pb.Compare_EQUAL, c.createRev)}, Success: []*pb.RequestOp{opDelete(c.key)}})
+// release deletes the key, unless sameKey is set and the key has another create revision. If the call fails, its
+// deletion may still be on its way, but does not release a lock that the lease acquires afterwards.
+func (c *lockQueue) release(ctx context.Context, sameKey bool) (*pb.ResponseHeader, error) {
+	read, err := c.kv.rangeWithin(ctx, &pb.RangeRequest{Key: c.key, KeysOnly: true})
+	if err != nil {
+		return nil, err
+	}
+	if len(read.Kvs) == 0 || sameKey && c.createRev != read.Kvs[0].CreateRevision {
+		return read.Header, nil
+	}
+	c.createRev = read.Kvs[0].CreateRevision
+	resp, err := c.deleteIf(ctx, c.atVersion(read.Kvs[0].Version)...)
+	if err != nil || resp.Succeeded {
+		return resp.GetHeader(), err
+	}
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	// The client still waits, so the other write was concurrent, like a Proclaim. It must not keep the key in the
+	// queue.
+	resp, err = c.deleteIf(ctx, c.compareCreated(pb.Compare_EQUAL, c.createRev))
+	return resp.GetHeader(), err
 }
 
 // readOwned returns the header of a read that found the key, or errSessionExpired if the key was deleted with its lease or replaced.

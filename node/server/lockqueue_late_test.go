@@ -18,6 +18,7 @@ import (
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/watchhub"
+	"github.com/cairndb/cairn/node/auth"
 )
 
 // queueNode stores the keys of one lock queue, and evaluates the requests of a lockQueue.
@@ -51,7 +52,7 @@ func (n *queueNode) find(key []byte) *mvccpb.KeyValue {
 	return nil
 }
 
-func (n *queueNode) Write(_ context.Context, _ base.KeyspaceID, _ []byte, cmd *kvpb.Command) (proto.Message, error) {
+func (n *queueNode) Write(ctx context.Context, _ base.KeyspaceID, _ []byte, cmd *kvpb.Command) (proto.Message, error) {
 	if f := n.beforeWrite.Swap(nil); f != nil {
 		(*f)()
 	}
@@ -70,6 +71,9 @@ func (n *queueNode) Write(_ context.Context, _ base.KeyspaceID, _ []byte, cmd *k
 	}
 	for _, op := range ops {
 		resp.Responses = append(resp.Responses, n.apply(op))
+	}
+	if ctx.Err() != nil { // like the router, which does not wait for a write that it has sent
+		return nil, &base.Ambiguous{Cause: ctx.Err()}
 	}
 	resp.Header = &pb.ResponseHeader{Revision: n.rev}
 	return resp, nil
@@ -96,11 +100,14 @@ func (n *queueNode) apply(op *pb.RequestOp) *pb.ResponseOp {
 // lockCalls has calls of lease 7 for the queue l, which lease 3 owns at first. A call is stalled until the test ends its watch.
 type lockCalls struct {
 	*queueNode
-	call func(value string) error
+	call    func(value string) error
+	acquire func(ctx context.Context, value string) error
+	release func(ctx context.Context, rev int64) error // Unlock or Resign
 }
 
 // forLockAndCampaign runs a test for each of the two calls.
 func forLockAndCampaign(t *testing.T, test func(*testing.T, *lockCalls)) {
+	name, key := []byte("l"), []byte("l/7")
 	for _, method := range []string{"Lock", "Campaign"} {
 		t.Run(method, func(t *testing.T) {
 			n := &queueNode{fakeNode: newFakeNode(), rev: 30, queue: []*mvccpb.KeyValue{{Key: []byte("l/3"), CreateRevision: 30, Version: 1}}}
@@ -109,15 +116,33 @@ func forLockAndCampaign(t *testing.T, test func(*testing.T, *lockCalls)) {
 			s, parts := newServer(t, n.fakeNode, Config{}), n.parts()
 			parts.Router = n
 			s.Provide(parts)
-			conn := connect(t, s, listen(t))
-			test(t, &lockCalls{n, func(value string) (err error) {
-				if method == "Lock" {
-					_, err = lockpb.NewLockClient(conn).Lock(t.Context(), &lockpb.LockRequest{Name: []byte("l"), Lease: 7})
+			// The calls are direct, so that a cancellation has reached the service when it returns.
+			queues := queueService{services: s.services, kv: kvService{services: s.services}}
+			locks, elections := &lockService{queueService: queues}, &electionService{queueService: queues}
+			admit := func(ctx context.Context) context.Context {
+				return context.WithValue(ctx, passKey{}, &auth.Pass{Keyspace: base.KeyspaceDefault})
+			}
+			c := &lockCalls{queueNode: n}
+			c.call = func(value string) error { return c.acquire(t.Context(), value) }
+			c.acquire = func(ctx context.Context, value string) (err error) {
+				if ctx = admit(ctx); method == "Lock" {
+					_, err = locks.Lock(ctx, &lockpb.LockRequest{Name: name, Lease: 7})
 				} else {
-					_, err = electionpb.NewElectionClient(conn).Campaign(t.Context(), &electionpb.CampaignRequest{Name: []byte("l"), Lease: 7, Value: []byte(value)})
+					req := &electionpb.CampaignRequest{Name: name, Lease: 7, Value: []byte(value)}
+					_, err = elections.Campaign(ctx, req)
 				}
 				return err
-			}})
+			}
+			c.release = func(ctx context.Context, rev int64) (err error) {
+				if ctx = admit(ctx); method == "Lock" {
+					_, err = locks.Unlock(ctx, &lockpb.UnlockRequest{Key: key, Rev: rev})
+				} else {
+					leader := &electionpb.LeaderKey{Name: name, Key: key, Rev: rev, Lease: 7}
+					_, err = elections.Resign(ctx, &electionpb.ResignRequest{Leader: leader})
+				}
+				return err
+			}
+			test(t, c)
 		})
 	}
 }
@@ -210,6 +235,88 @@ func TestRetryKeepsNewerValue(t *testing.T) {
 		c.mu.Unlock()
 		if err := wakeRetry(); err != nil || string(c.key().GetValue()) != "newer" {
 			t.Errorf("retry: got %v and key %v, want the value newer", err, c.key())
+		}
+	})
+}
+
+// own makes lease 7 the owner, and returns its token.
+func (c *lockCalls) own(t *testing.T) int64 {
+	t.Helper()
+	if err := c.call("a"); err != nil {
+		t.Fatal(err)
+	}
+	return c.key().GetCreateRevision()
+}
+
+func (c *lockCalls) beforeNextWrite(f func()) { c.beforeWrite.Store(&f) }
+
+// The client gives up while the write that queues its lease is on its way.
+func TestCanceledCallLeavesNoKey(t *testing.T) {
+	forLockAndCampaign(t, func(t *testing.T, c *lockCalls) {
+		for _, lock := range []string{"held", "free"} {
+			ctx, cancel := context.WithCancel(t.Context())
+			c.beforeNextWrite(cancel)
+			if err := c.acquire(ctx, "a"); err == nil || c.key() != nil {
+				t.Fatalf("%s lock: got %v and key %v, want an error and no key", lock, err, c.key())
+			}
+			c.releaseOwner()
+		}
+	})
+}
+
+// The client gives up while the deletion is on its way, and locks again, with or without repeating the release first.
+func TestLateDeletionKeepsNextLock(t *testing.T) {
+	forLockAndCampaign(t, func(t *testing.T, c *lockCalls) {
+		c.releaseOwner()
+		for _, repeats := range []bool{false, false, true} { // the second round starts with a key that was rewritten
+			rev := c.own(t)
+			ctx, cancel := context.WithCancel(t.Context())
+			c.beforeNextWrite(func() {
+				if cancel(); repeats {
+					_ = c.release(t.Context(), rev)
+				}
+				c.own(t)
+			})
+			if _ = c.release(ctx, rev); c.key() == nil {
+				t.Fatalf("release repeated: %t: the late deletion has released the next lock", repeats)
+			}
+		}
+	})
+}
+
+func TestLateReleaseWithTokenKeepsNextLock(t *testing.T) {
+	forLockAndCampaign(t, func(t *testing.T, c *lockCalls) {
+		c.releaseOwner()
+		first := c.own(t)
+		if err := c.release(t.Context(), first); err != nil || c.key() != nil {
+			t.Fatalf("release: got %v and key %v, want no key", err, c.key())
+		}
+		c.own(t)
+		if err := c.release(t.Context(), first); err != nil || c.key() == nil {
+			t.Errorf("late release: got %v and key %v, want the key of the next lock", err, c.key())
+		}
+	})
+}
+
+func TestReleaseSucceedsBesideProclaim(t *testing.T) {
+	forLockAndCampaign(t, func(t *testing.T, c *lockCalls) {
+		c.releaseOwner()
+		rev := c.own(t)
+		c.beforeNextWrite(func() { c.apply(opPut(&pb.PutRequest{Key: []byte("l/7"), Value: []byte("newer")})) })
+		if err := c.release(t.Context(), rev); err != nil || c.key() != nil {
+			t.Errorf("release: got %v and key %v, want no key", err, c.key())
+		}
+	})
+}
+
+// A late deletion removes the key between the two writes of a call that finds the lease as the owner.
+func TestRetryOfOwnerQueuesAgainIfItsKeyIsDeleted(t *testing.T) {
+	forLockAndCampaign(t, func(t *testing.T, c *lockCalls) {
+		c.releaseOwner()
+		first := c.own(t)
+		c.beforeNextWrite(func() { c.beforeNextWrite(func() { c.apply(opDelete([]byte("l/7"))) }) })
+		if next := c.own(t); next <= first {
+			t.Errorf("got token %d, want one above %d", next, first)
 		}
 	})
 }
