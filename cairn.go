@@ -81,7 +81,9 @@ type Config struct {
 	UnsafeTesting bool
 	// OTLPEndpoint is the URL of an OpenTelemetry collector that gets the node's traces over HTTP. Default: no traces. See docs/monitoring.md.
 	OTLPEndpoint string
-	// Logger receives the node's log, including why Start is waiting. Default: none.
+	// Logger receives the node's log, including why Start is waiting. Default: none. The node never waits for it: it
+	// queues the records, and drops the oldest if the logger does not keep up. Stop, and an error on Fatal, wait up to
+	// three seconds for the queue.
 	Logger *slog.Logger
 }
 

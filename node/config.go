@@ -57,7 +57,8 @@ type Config struct {
 	Tracing tracing.Options
 	// Version is the semantic version of the binary.
 	Version string
-	Logger  *slog.Logger
+	// Logger is called from a queue, so it may block.
+	Logger *slog.Logger
 	// MaxRequestBytes and MaxTxnOps limit requests of the etcd API. Default: etcd's limits.
 	MaxRequestBytes, MaxTxnOps int
 	// Loops is the number of loops that run the node's ranges. 0: one per core.

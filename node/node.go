@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
@@ -22,6 +23,7 @@ import (
 	"github.com/cairndb/cairn/api/transportpb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/logqueue"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/lending"
 	"github.com/cairndb/cairn/node/auth"
@@ -49,6 +51,7 @@ import (
 // cluster and serves clients. Stop shuts it down. Fatal reports an error after which the node serves nothing.
 type Node struct {
 	cfg               Config
+	log               *logqueue.Handler // of cfg.Logger
 	listener          net.Listener
 	adminListener     net.Listener   // nil on an insecure node
 	keyspaceListeners []net.Listener // one per entry of Config.ListenKeyspace
@@ -107,7 +110,12 @@ func New(cfg Config) (*Node, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	n := &Node{cfg: cfg, faults: newFaults(&cfg), serving: make(chan struct{}), ready: make(chan struct{}), fatal: make(chan error, 1)}
+	log := logqueue.New(cfg.Logger.Handler())
+	cfg.Logger = slog.New(log)
+	n := &Node{
+		cfg: cfg, log: log, faults: newFaults(&cfg),
+		serving: make(chan struct{}), ready: make(chan struct{}), fatal: make(chan error, 1),
+	}
 	n.guard = auth.NewGuard(cfg.Logger, n.faults.unixMicros)
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	return n, nil
@@ -123,6 +131,7 @@ func (n *Node) Start(ctx context.Context) error {
 	}
 	if err := n.open(); err != nil {
 		n.closeListeners()
+		n.log.Flush()
 		return err
 	}
 	// A storage agent may still act on a lease that the previous process lent to it, so the store requests no support for MaxLoan. Without support the node
@@ -385,7 +394,12 @@ func (n *Node) Delivery() *delivery.Delivery { return n.member.Load().delivery }
 func (n *Node) Fatal() <-chan error { return n.fatal }
 
 func (n *Node) fail(err error) {
-	n.fatalOnce.Do(func() { n.fatal <- err })
+	n.fatalOnce.Do(func() {
+		go func() { // the caller must not wait for the log, and the receiver may exit at once
+			n.log.Flush()
+			n.fatal <- err
+		}()
+	})
 }
 
 // Stop transfers leadership, drains requests, and closes the store. Draining takes at most Config.StopTimeout, or until ctx ends; the remaining
@@ -393,6 +407,7 @@ func (n *Node) fail(err error) {
 func (n *Node) Stop(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, n.cfg.StopTimeout)
 	defer cancel()
+	defer n.log.Flush()
 	defer n.tracer.Stop()
 	n.stopping.Store(true)
 	n.server.SetServing(false)
@@ -443,8 +458,13 @@ func stopServer(ctx context.Context, s *server.Server) {
 	}
 }
 
-// live returns an error if the store that this process opened can no longer be read.
+// live returns an error if the store that this process opened can no longer be read, or if one of its loops is stuck.
 func (n *Node) live() error {
+	if m := n.member.Load(); m != nil {
+		if err := m.store.Stuck(); err != nil {
+			return err
+		}
+	}
 	id, err := store.ReadIdentity(n.disk.Engine)
 	if err != nil {
 		return fmt.Errorf("cannot read the store: %w", err)

@@ -11,6 +11,7 @@ import (
 	"syscall"
 
 	"github.com/cairndb/cairn/agents/etcd"
+	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/shard/agent"
 )
 
@@ -33,9 +34,12 @@ func main() {
 		flag.Usage()
 		os.Exit(2)
 	}
-	cfg := etcd.Config{Dir: *dir, Command: append([]string{*program}, flag.Args()...), Logger: slog.New(slog.NewTextHandler(os.Stderr, nil))}
-	if err := run(cfg, *socket); err != nil {
-		fmt.Fprintln(os.Stderr, "cairn-etcd:", err)
+	daemon.RouteGRPCLog()
+	log, stopLog := daemon.Start(slog.NewTextHandler(os.Stderr, nil))
+	err := run(etcd.Config{Dir: *dir, Command: append([]string{*program}, flag.Args()...), Logger: log}, *socket)
+	stopLog()
+	if err != nil {
+		daemon.PrintError(os.Stderr, "cairn-etcd", err)
 		os.Exit(1)
 	}
 }

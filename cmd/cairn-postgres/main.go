@@ -14,12 +14,14 @@ import (
 
 	"github.com/cairndb/cairn/agents/postgres"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/daemon"
 )
 
 // version is the version of this binary. The linker can replace it: -X main.version=0.2.1.
 var version = base.Release
 
 func main() {
+	daemon.RouteGRPCLog()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal kills the process
 	code := 2                    // until the command line is parsed
@@ -42,7 +44,7 @@ FILE is YAML:
 	}
 	root.AddCommand(newRun(), newStatus(), newReload(), newStop(), newRelease(), newInstallModule(), newDescribe())
 	if err := root.ExecuteContext(ctx); err != nil {
-		fmt.Fprintln(os.Stderr, "cairn-postgres:", err)
+		daemon.PrintError(os.Stderr, "cairn-postgres", err)
 		os.Exit(code)
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/agents/postgres"
+	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/shard/agent"
 )
@@ -49,7 +50,8 @@ func run(ctx context.Context, cfg postgres.Config) (err error) {
 		return err
 	}
 	defer lock.Close()
-	log := slog.New(slog.NewTextHandler(os.Stderr, nil))
+	log, stopLog := daemon.Start(slog.NewTextHandler(os.Stderr, nil))
+	defer stopLog()
 	a, err := postgres.Open(ctx, cfg, log)
 	if err != nil {
 		return err

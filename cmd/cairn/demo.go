@@ -58,7 +58,9 @@ func newDemo(e env) *cobra.Command {
 }
 
 func runDemo(ctx context.Context, out io.Writer, logger *slog.Logger, count int, keyspace string) (err error) {
-	signal.Ignore(syscall.SIGPIPE) // keep running when the reader of the output exits
+	signal.Ignore(syscall.SIGPIPE)                         // keep running when the reader of the output exits
+	ctx, stop := signal.NotifyContext(ctx, syscall.SIGHUP) // delete the stores when the terminal is closed
+	defer stop()
 	dir, err := os.MkdirTemp("", "cairn-demo-")
 	if err != nil {
 		return fmt.Errorf("demo: create directory for the stores: %w", err)

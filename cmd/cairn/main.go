@@ -13,6 +13,8 @@ import (
 	"syscall"
 
 	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/internal/daemon"
 )
 
 // Exit codes of all commands. Some commands have additional ones.
@@ -23,6 +25,7 @@ const (
 )
 
 func main() {
+	daemon.RouteGRPCLog()
 	// The first signal starts a graceful stop and restores the default handling, so a second one kills the process.
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop)
@@ -50,7 +53,11 @@ func run(ctx context.Context, e env, args []string) int {
 	if !parsed && !errors.As(err, &usage) && !c.HasSubCommands() { // cobra's errors about arguments do not name them
 		err = fmt.Errorf("%w; usage: %s", err, c.UseLine())
 	}
-	fmt.Fprintf(e.err, "cairn: %v\n", err)
+	if c.CommandPath() == "cairn start" {
+		daemon.PrintError(e.err, "cairn", err)
+	} else {
+		fmt.Fprintf(e.err, "cairn: %v\n", err) // a pager may take its time
+	}
 	var coded *exitError
 	if errors.As(err, &coded) {
 		return coded.code

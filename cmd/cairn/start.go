@@ -8,15 +8,14 @@ import (
 	"net"
 	"net/http"
 	"net/http/pprof"
-	"os/signal"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/meta/config"
 	"github.com/cairndb/cairn/meta/retention"
@@ -66,7 +65,7 @@ func newStart(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "start",
 		Short: "Run a node",
-		Long: `Run a node until it receives SIGTERM or Ctrl-C, which stop it gracefully.
+		Long: `Run a node until it receives SIGTERM or Ctrl-C, which stop it gracefully. SIGHUP has no effect.
 
 A node with an empty store joins the cluster of the nodes in --join. If none of them belongs to a cluster yet, it waits until you run
 cairn init on one of them. With --bootstrap-expect N, the nodes create the cluster themselves as soon as N of them have found each other.
@@ -120,13 +119,13 @@ reports that it is ready when it serves, or when it has waited 10 seconds for it
 
 // run runs the node, or its launcher.
 func (f *startFlags) run(ctx context.Context, e env) error {
-	// After a fatal error, the node's goroutines still log. The error must be the last line.
-	log := &logWriter{w: e.err}
-	defer log.mute()
-	cfg, err := f.config(env{out: e.out, err: log, getenv: e.getenv})
+	cfg, err := f.config(e)
 	if err != nil {
 		return err
 	}
+	log, stopLog := daemon.Start(cfg.Logger.Handler())
+	defer stopLog() // after a fatal error the node's goroutines still log, but the error must be the last line
+	cfg.Logger = log
 	launcher := e.getenv(launchedEnv)
 	if f.binaries != "" && launcher == "" {
 		return runLauncher(ctx, f.store, f.binaries, cfg.Logger)
@@ -328,7 +327,6 @@ const stopTimeout = time.Minute
 // runNode runs a node until ctx ends or the node fails. It does not stop a failed node, because its store may block forever; ending the process is
 // always safe.
 func runNode(ctx context.Context, e env, cfg node.Config, p *process, pprofAddress string) error {
-	signal.Ignore(syscall.SIGPIPE) // keep running when the reader of the log exits
 	if pprofAddress != "" {
 		stop, err := servePprof(pprofAddress)
 		if err != nil {
@@ -350,7 +348,7 @@ func runNode(ctx context.Context, e env, cfg node.Config, p *process, pprofAddre
 		select {
 		case <-ready:
 			cfg.Logger.Info("ready to serve client requests", "address", cfg.Advertise)
-			showFirstToken(e, &cfg)
+			go showFirstToken(e, &cfg) // a terminal blocks after Ctrl-S
 			p.systemd.ready("version " + version + " serves at " + cfg.Advertise)
 			ready, waiting, proven = nil, nil, time.After(trialTime) // log it once
 		case <-waiting:

@@ -19,6 +19,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/daemon"
 )
 
 // exitRestart is the exit code with which a node asks its supervisor to start it again: EX_TEMPFAIL of sysexits.h.
@@ -187,5 +188,6 @@ func (p *process) restart(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	daemon.Flush(p.log)
 	return syscall.Exec(self, os.Args, p.systemd.environ())
 }

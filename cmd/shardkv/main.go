@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
+	"github.com/cairndb/cairn/internal/daemon"
 	"github.com/cairndb/cairn/shard/agent"
 )
 
@@ -35,10 +36,11 @@ Create its shards first:  cairn shard-group create demo --shards 24
 `
 
 func main() {
+	daemon.RouteGRPCLog()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	if err := run(ctx, os.Args[1:]); err != nil {
-		fmt.Fprintln(os.Stderr, "shardkv:", err)
+		daemon.PrintError(os.Stderr, "shardkv", err)
 		os.Exit(1)
 	}
 }
@@ -69,10 +71,12 @@ func run(ctx context.Context, args []string) error {
 		return err
 	}
 	if args[0] == "serve" {
+		log, stopLog := daemon.Start(slog.NewTextHandler(os.Stderr, nil)) // the database uses the default logger
+		defer stopLog()
 		manage := withNode(cairn.Config{
 			Store: filepath.Join(*dir, "cairn"), Name: *name, Listen: *at, Join: strings.FieldsFunc(*join, func(r rune) bool { return r == ',' }),
 			Token: os.Getenv("CAIRN_TOKEN"), Insecure: *insecure,
-			Locality: *locality, ReplaceLost: *replaceLost, UnsafeTesting: *unsafe, Logger: slog.New(slog.NewTextHandler(os.Stderr, nil)),
+			Locality: *locality, ReplaceLost: *replaceLost, UnsafeTesting: *unsafe, Logger: log,
 		}, *group)
 		if *socket != "" {
 			manage = func(ctx context.Context, db *shardkv.DB, _ string) error { return agent.Serve(ctx, *socket, db) }
@@ -141,6 +145,7 @@ func serve(ctx context.Context, listen, dir string, manage func(ctx context.Cont
 		if err = cmp.Or(err, db.Close()); err != nil {
 			return err
 		}
+		daemon.Flush(slog.Default())
 		return syscall.Exec(self, os.Args, os.Environ())
 	case err != nil && !errors.Is(err, context.Canceled):
 		return err // the node may still be calling the database, so leave it open

@@ -30,6 +30,12 @@ groups:
         annotations:
           summary: "{{ $value }} nodes are much slower than the others."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-node-is-slow
+      - alert: CairnLogLinesDropped
+        expr: increase(cairn_log_lines_dropped_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} drops log lines, because the reader of its log does not keep up."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#the-log-is-blocked-or-a-loop-is-stuck
       - alert: CairnSlowDisk
         expr: cairn_sync_p99_seconds > 0.1
         for: 5m

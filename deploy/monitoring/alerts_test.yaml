@@ -11,6 +11,8 @@ tests:
       - {series: 'cairn_node_serving{job="cairn-bad"}', values: 0x40}
       - {series: 'cairn_nodes_slow{job="cairn-ok"}', values: 0x40}
       - {series: 'cairn_nodes_slow{job="cairn-bad"}', values: 1x40}
+      - {series: 'cairn_log_lines_dropped_total{job="cairn-ok"}', values: 7x40}
+      - {series: 'cairn_log_lines_dropped_total{job="cairn-bad"}', values: 0+5x40}
       - {series: 'cairn_sync_p99_seconds{job="cairn-ok"}', values: 0.09x40}
       - {series: 'cairn_sync_p99_seconds{job="cairn-bad"}', values: 0.2x40}
       - {series: 'cairn_put_p99_seconds{job="cairn-ok"}', values: 0.05x40}
@@ -74,6 +76,7 @@ tests:
           - {labels: '{job="cairn-bad", alertname="CairnNodeSlow"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnSlowDisk"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnSlowWrites"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnLogLinesDropped"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnProcessStarved"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnDiskAlmostFull"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnQuotaAlmostReached"}', value: 1}

@@ -9,6 +9,7 @@ import (
 	"context"
 	"encoding/binary"
 	"errors"
+	"fmt"
 	"iter"
 	"maps"
 	"math"
@@ -158,6 +159,9 @@ func must(err error) {
 type quiet struct{ pebble.Logger }
 
 func (quiet) Infof(string, ...any) {}
+
+// Fatalf panics. Pebble's own logger would exit before a queued log has written the reason.
+func (quiet) Fatalf(format string, args ...any) { panic(fmt.Sprintf(format, args...)) }
 
 // queue is a set of shards that have something to send on a stream.
 type queue struct {

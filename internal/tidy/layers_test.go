@@ -35,6 +35,8 @@ var layers = []struct {
 	{layer: 4, packages: []string{"node/store"}},
 	{layer: 4, packages: []string{"node/systable"}},
 	{layer: 4, packages: []string{"node/events"}},
+	{layer: 4, packages: []string{"internal/logqueue"}, sees: []string{}},
+	{layer: 5, packages: []string{"internal/daemon"}, sees: []string{"internal/logqueue"}},
 	{layer: 4, packages: []string{"node/pki"}},
 	{layer: 4, packages: []string{"node/rest"}, sees: []string{"api"}},
 	{layer: 5, packages: []string{"node/router"}},

@@ -47,7 +47,7 @@ func (k *checker) readyz() []check {
 	}
 }
 
-// live checks that the store of this process can be read.
+// live checks that the store of this process can be read, and that none of its loops is stuck.
 func (k *checker) live(context.Context) error { return k.cfg.Live() }
 
 // read makes a linearizable read of the default keyspace, unless the node knows no leader.

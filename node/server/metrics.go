@@ -28,6 +28,7 @@ type Reading struct {
 	Keyspaces            []KeyspaceCount
 	Healthy, Unhealthy   uint64 // answers of /health
 	Received, Sent       uint64 // bytes of messages from and to clients
+	LogLinesDropped      uint64
 	Member               *Member
 }
 

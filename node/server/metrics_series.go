@@ -17,6 +17,7 @@ func (s *sink) node(r *Reading) {
 	s.gauge("cairn_build_info", "Always 1; the label is the version of cairn.", 1, "version", r.Version)
 	s.gauge("cairn_node_member", "1 if this node is part of a cluster.", truth(r.Member != nil))
 	s.gauge("cairn_node_serving", "1 if this node serves clients; 0 while it is joining, fenced or stopping.", truth(r.Serving))
+	s.counter("cairn_log_lines_dropped_total", "Lines dropped because the log was too slow.", r.LogLinesDropped)
 	s.counter("etcd_server_health_success", "Successful responses of /health.", r.Healthy)
 	s.counter("etcd_server_health_failures", "Failed responses of /health.", r.Unhealthy)
 	s.counter("etcd_network_client_grpc_received_bytes_total", "Uncompressed bytes received from gRPC clients.", r.Received)

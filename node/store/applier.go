@@ -26,6 +26,7 @@ type applier struct {
 
 	results   []apply.Result // one for each Apply of a pass; reused
 	publisher publisher
+	progress  progress
 	watched   atomic.Int64 // number of watched ranges
 }
 
@@ -76,8 +77,11 @@ func (a *applier) run() {
 		queue, requests := a.queue, a.publisher.requests
 		a.queue, a.publisher.requests, a.busy = spare[:0], nil, true
 		a.mu.Unlock()
+		a.progress.begin()
 		a.handleWatchRequests(requests)
-		if err := a.apply(queue); err != nil {
+		err := a.apply(queue)
+		a.progress.end()
+		if err != nil {
 			a.s.fatal(err)
 			a.stop()
 			return

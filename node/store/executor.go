@@ -41,6 +41,7 @@ func (g *goroutines) start() {
 	g.wg.Go(g.s.runHousekeeping)
 	g.wg.Go(func() { g.s.supports.run(g.s.stopped) })
 	g.wg.Go(g.s.compactor.run)
+	g.wg.Go(func() { g.s.watchdog.run(g.s) })
 }
 
 func (g *goroutines) run(f func())                     { g.wg.Go(f) }

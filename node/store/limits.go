@@ -93,4 +93,11 @@ const (
 	changesCacheTime  = 5 * time.Second
 	// ArchiveLeases limits the leases in a page, some tens of bytes each.
 	ArchiveLeases = 10_000
+	// watchdogInterval separates the checks for stuck loops. A check counts against a loop only if a synced write takes
+	// at most watchdogFastSync, which a disk or machine under strain does not achieve. The support loop does little
+	// work, and none on the disk. The first pass of another loop may load a hundred thousand ranges.
+	watchdogInterval   = time.Second
+	watchdogFastSync   = 100 * time.Millisecond
+	supportStuckChecks = 10
+	loopStuckChecks    = 60
 )

@@ -117,21 +117,28 @@ func (s *Store) AwaitGeneration(id base.RangeID, generation base.Generation, dea
 	})
 }
 
-// syncWrite makes a small synced write. Once it is durable, so is everything written to the engine before. It rewrites the incarnation with its
-// current value. An error stops the store.
+// syncWrite makes a small synced write. Once it is durable, so is everything written to the engine before.
+// An error stops the store.
 func (s *Store) syncWrite(p pendingSync) {
-	b := s.eng.NewBatch()
-	err := b.Set(keys.StoreIncarnation(), uintBytes(nil, uint64(s.cfg.Incarnation)))
+	var err error
 	p.began = s.Now()
-	if err == nil {
-		p.wait, err = b.CommitSync()
-	}
-	if err != nil {
-		b.Close()
+	if p.wait, err = s.rewriteIncarnation(); err != nil {
 		s.fatal(err)
 		return
 	}
 	s.workers[0].syncer.put(p)
+}
+
+// rewriteIncarnation commits a write that changes nothing. The caller must call wait, which returns when it is durable.
+func (s *Store) rewriteIncarnation() (wait func() error, err error) {
+	b := s.eng.NewBatch()
+	if err = b.Set(keys.StoreIncarnation(), uintBytes(nil, uint64(s.cfg.Incarnation))); err == nil {
+		wait, err = b.CommitSync()
+	}
+	if err != nil {
+		b.Close()
+	}
+	return wait, err
 }
 
 // LeftNeighbor returns the local descriptor of the range into which a frozen range will be merged, or nil.

@@ -120,6 +120,7 @@ type Store struct {
 	snapshots    *snapshots
 	compactor    *compactor
 	supports     *supports
+	watchdog     *watchdog
 	loads        allLoadStats
 	polls        polls
 	bulk         bulkDeletes
@@ -189,6 +190,7 @@ func New(cfg Config) (*Store, error) {
 		}
 		s.workers = append(s.workers, w)
 	}
+	s.watchdog = newWatchdog(s)
 	return s, nil
 }
 

@@ -27,6 +27,7 @@ type supports struct {
 	disk        atomic.Int64 // when the latest batch that is known to be durable was written
 	diskStalled atomic.Bool  // the disk is stalled, so no support is requested
 	lenders     lenders
+	progress    progress
 	wake        chan struct{} // capacity 1; signals that the next pass may be due earlier
 
 	mu             sync.Mutex // also held while loops are notified, so that all see the same order
@@ -88,7 +89,10 @@ func (p *supports) run(stop <-chan struct{}) {
 		case <-stop:
 			return
 		}
-		if next := p.pass(); next == base.Never {
+		p.progress.begin()
+		next := p.pass()
+		p.progress.end()
+		if next == base.Never {
 			timer.Stop()
 		} else {
 			timer.Reset(max(0, next.Sub(p.s.Now())))

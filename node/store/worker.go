@@ -28,7 +28,8 @@ type worker struct {
 	applier  *applier
 	frames   frameBuilder
 
-	passes atomic.Uint64
+	passes   atomic.Uint64
+	progress progress
 
 	leaders atomic.Int64 // number of ranges led here
 	awake   atomic.Int64 // those of them that are not quiescent
@@ -46,7 +47,9 @@ func (w *worker) run() {
 		if w.box.isClosed() {
 			return
 		}
+		w.progress.begin()
 		wake, err := w.pass(nil)
+		w.progress.end()
 		if err != nil {
 			w.s.fatal(err)
 			return

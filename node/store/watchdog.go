@@ -1,0 +1,111 @@
+package store
+
+import (
+	"fmt"
+	"sync/atomic"
+	"time"
+)
+
+// progress shows the watchdog whether a loop is within a pass, and within which. It costs the loop no clock reading.
+type progress struct {
+	edges atomic.Uint64 // the number of starts and ends of passes: odd during a pass
+}
+
+func (p *progress) begin() { p.edges.Add(1) }
+func (p *progress) end()   { p.edges.Add(1) }
+
+// watchdog detects a loop that does not finish its pass.
+//
+// A supervisor kills the node for that, which helps against a deadlock, but not against a paused process, an overloaded
+// machine or a slow disk. So the watchdog does not measure the duration of a pass. It counts the checks during one pass
+// in which it has itself been able to run, and to sync a write quickly.
+type watchdog struct {
+	loops []watchedLoop
+	// probe makes a synced write, and returns its duration. It waits as long as the disk does.
+	probe func() (time.Duration, error)
+	stuck atomic.Pointer[error]
+}
+
+type watchedLoop struct {
+	name     string
+	progress *progress
+	limit    int // of strikes
+
+	edges   uint64 // at the previous check
+	strikes int
+}
+
+func newWatchdog(s *Store) *watchdog {
+	d := &watchdog{probe: s.timeSync}
+	d.watch("the support loop", &s.supports.progress, supportStuckChecks)
+	for i, w := range s.workers {
+		d.watch(fmt.Sprint("Raft loop ", i), &w.progress, loopStuckChecks)
+		d.watch(fmt.Sprint("the applier of Raft loop ", i), &w.applier.progress, loopStuckChecks)
+	}
+	return d
+}
+
+func (d *watchdog) watch(name string, p *progress, limit int) {
+	d.loops = append(d.loops, watchedLoop{name: name, progress: p, limit: limit})
+}
+
+// Stuck returns an error while a loop of the store makes no progress, although the machine and the disk work.
+func (s *Store) Stuck() error {
+	if err := s.watchdog.stuck.Load(); err != nil {
+		return *err
+	}
+	return nil
+}
+
+// run is the watchdog's goroutine.
+func (d *watchdog) run(s *Store) {
+	for {
+		select {
+		case <-time.After(watchdogInterval):
+		case <-s.stopped:
+			return
+		}
+		wasStuck := s.Stuck() != nil
+		d.check()
+		if err := s.Stuck(); err != nil && !wasStuck {
+			s.cfg.Logger.Error("a loop is stuck: save cairn debug bundle for a report, and restart the node", "error", err)
+		}
+	}
+}
+
+func (d *watchdog) check() {
+	var suspects []*watchedLoop
+	for i := range d.loops {
+		l := &d.loops[i]
+		if edges := l.progress.edges.Load(); edges != l.edges || edges%2 == 0 {
+			l.edges, l.strikes = edges, 0
+		} else {
+			suspects = append(suspects, l)
+		}
+	}
+	var stuck *error
+	for _, l := range suspects {
+		if l.strikes >= l.limit {
+			stuck = new(fmt.Errorf("%s has made no progress for over %s", l.name, time.Duration(l.limit)*watchdogInterval))
+		}
+	}
+	d.stuck.Store(stuck)
+	if len(suspects) == 0 {
+		return
+	}
+	if took, err := d.probe(); err == nil && took <= watchdogFastSync {
+		for _, l := range suspects {
+			l.strikes++
+		}
+	}
+}
+
+// timeSync makes a synced write without the help of a loop, and returns its duration.
+func (s *Store) timeSync() (time.Duration, error) {
+	began := s.Now()
+	wait, err := s.rewriteIncarnation()
+	if err == nil {
+		err = wait()
+	}
+	return s.Now().Sub(began), err
+}

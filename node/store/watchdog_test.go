@@ -1,0 +1,45 @@
+package store
+
+import (
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/cairndb/cairn/kv/engine"
+)
+
+// TestWatchdogBlamesOnlyStuckLoops: a pass that does not end counts only while the disk is fast.
+func TestWatchdogBlamesOnlyStuckLoops(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, err := New(Config{Engine: engine.NewMem(), Node: 1, Incarnation: 1, Loops: 1})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer s.Stop()
+		disk := make(chan time.Duration, 1)
+		disk <- time.Second
+		s.watchdog.probe = func() (time.Duration, error) {
+			took := <-disk
+			disk <- took
+			return took, nil
+		}
+		go s.watchdog.run(s)
+		want := func(when, text string) {
+			t.Helper()
+			time.Sleep(3 * loopStuckChecks * watchdogInterval)
+			if err := s.Stuck(); (err == nil) != (text == "") || err != nil && !strings.Contains(err.Error(), text) {
+				t.Errorf("%s: got error %v, want %q", when, err, text)
+			}
+		}
+		want("idle", "")
+		s.workers[0].progress.begin()
+		want("a long pass on a slow disk", "")
+		<-disk
+		want("a long pass on a stalled disk", "")
+		disk <- time.Millisecond
+		want("a long pass on a fast disk", "Raft loop 0")
+		s.workers[0].progress.end()
+		want("after the pass", "")
+	})
+}
