@@ -17,4 +17,6 @@ const (
 	// quotaMin is the minimum quota of a store. An empty store that was in use has up to four WAL files of 8 MiB and LogKeepBytes of a range: some 50
 	// MB that no deletion releases.
 	quotaMin = 64 << 20
+	// checkFilesInterval separates the checks that the store's files exist. Each costs a system call for each table.
+	checkFilesInterval = 5 * time.Second
 )

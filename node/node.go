@@ -57,6 +57,7 @@ type Node struct {
 	keyspaceListeners []net.Listener // one per entry of Config.ListenKeyspace
 	keyspaceByPort    map[int]string // keyspaces of these listeners, by port
 
+	engine    *engine.Pebble
 	disk      *store.Disk
 	lockedAt  base.Instant // when this process locked the store; the previous one had ended by then
 	diskBytes uint64       // size of the store's file system at the start; 0 if unknown
@@ -141,6 +142,7 @@ func (n *Node) Start(ctx context.Context) error {
 	}
 	n.running.Go(func() { n.creds.Run(n.ctx) })
 	n.running.Go(n.awaitReady)
+	n.running.Go(n.checkFiles)
 	for _, l := range n.listeners() {
 		n.running.Go(func() {
 			if err := n.server.Serve(l); err != nil && n.ctx.Err() == nil {
@@ -172,7 +174,7 @@ func (n *Node) open() (err error) {
 			eng.Close()
 		}
 	}()
-	n.lockedAt = n.faults.clock()
+	n.engine, n.lockedAt = eng, n.faults.clock()
 	n.diskBytes = membership.DiskBytes(n.cfg.StoreDir)
 	if n.disk, err = store.OpenDisk(eng); err != nil {
 		return fmt.Errorf("the store in %s: %w", n.cfg.StoreDir, err)
@@ -379,6 +381,18 @@ func (n *Node) awaitReady() {
 		}
 	}
 	close(n.ready)
+}
+
+// checkFiles lets the engine notice missing files while it is idle.
+func (n *Node) checkFiles() {
+	for {
+		select {
+		case <-time.After(checkFilesInterval):
+			n.engine.CheckFiles()
+		case <-n.ctx.Done():
+			return
+		}
+	}
 }
 
 // Ready returns a channel that is closed when the node has joined its cluster and serves its APIs.

@@ -24,7 +24,9 @@ func IsPermanent(err error) bool {
 	if errors.As(err, &refused) || errors.As(err, &corrupt) || errors.As(err, &outdated) || errors.As(err, &contradiction) {
 		return true
 	}
-	for _, cause := range []error{engine.ErrNewerFormat, fs.ErrPermission, syscall.ENOSPC, syscall.EDQUOT, syscall.EROFS} {
+	for _, cause := range []error{
+		engine.ErrNewerFormat, engine.ErrFileGone, fs.ErrPermission, syscall.ENOSPC, syscall.EDQUOT, syscall.EROFS,
+	} {
 		if errors.Is(err, cause) {
 			return true
 		}

@@ -23,6 +23,7 @@ func TestIsPermanent(t *testing.T) {
 		{fmt.Errorf("the store in d: %w", &base.Corruption{Where: "000004.sst", Cause: errors.New("checksum")}), true},
 		{fmt.Errorf("the store in d: %w", engine.ErrNewerFormat), true},
 		{fmt.Errorf("the store in d: %w", &store.OutdatedError{Reason: "an old copy"}), true},
+		{fmt.Errorf("%w: d/000007.log", engine.ErrFileGone), true},
 		{&raftgroup.Contradiction{Range: 4, Leader: 2}, true},
 		{&fs.PathError{Op: "write", Path: "000007.log", Err: syscall.ENOSPC}, true},
 		{&fs.PathError{Op: "open", Path: "LOCK", Err: syscall.EACCES}, true},

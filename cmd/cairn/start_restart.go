@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/daemon"
+	"github.com/cairndb/cairn/node"
 )
 
 // exitRestart is the exit code with which a node asks its supervisor to start it again: EX_TEMPFAIL of sysexits.h.
@@ -48,11 +49,17 @@ func readLaunch(store string) (l launch, err error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return l, nil
 	}
+	damaged := false
 	if err == nil {
 		err = json.Unmarshal(raw, &l)
+		damaged = err != nil
 	}
 	if err != nil {
-		return l, fmt.Errorf("cannot read %s: %w: delete it to start this binary", launchFile(store), err)
+		err = fmt.Errorf("cannot read %s: %w: delete it to start this binary", launchFile(store), err)
+		if damaged || node.IsPermanent(err) {
+			err = &exitError{exitPermanent, err.Error()}
+		}
+		return l, err
 	}
 	return l, nil
 }

@@ -74,6 +74,9 @@ type Pebble struct {
 	cache *pebble.Cache
 	lock  *pebble.Lock
 
+	logs   openLogs
+	synced syncedFile
+
 	syncs, segmentBytes atomic.Uint64
 
 	// excising blocks new snapshots during an ingestion. Pebble determines the snapshots affected by an excision when it starts, and panics
@@ -103,13 +106,17 @@ const (
 
 // OpenPebble opens the store in a directory, or creates it. It fails if another process has the store open.
 func OpenPebble(cfg PebbleConfig) (*Pebble, error) {
+	onDisk := cfg.FS == nil
 	cfg.EnsureDefaults()
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
-	p := &Pebble{cfg: cfg, life: newLifecycle()}
+	p := &Pebble{cfg: cfg, life: newLifecycle(), logs: openLogs{onDisk: onDisk}}
 	if err := p.lockDir(); err != nil {
 		return nil, err
+	}
+	if err := p.checkBeforeOpen(); err != nil {
+		return nil, errors.Join(err, p.lock.Close())
 	}
 	if !cfg.ReadOnly {
 		p.freeStagedSpace()
@@ -168,7 +175,7 @@ func (p *Pebble) openDB() error {
 		opts.Lock, opts.ReadOnly, opts.ErrorIfNotExists = p.lock, p.cfg.ReadOnly, p.cfg.MustExist
 		db, err := pebble.Open(p.cfg.Dir, opts)
 		p.db = db
-		opened <- err
+		opened <- markDamage(p.cfg.Dir, err)
 	}()
 	select {
 	case err := <-opened:
@@ -183,7 +190,7 @@ func (p *Pebble) openDB() error {
 
 func (p *Pebble) options() *pebble.Options {
 	opts := &pebble.Options{
-		FS:                      &logFS{FS: p.cfg.FS, syncs: &p.syncs, running: p.life.running, stop: p.stop},
+		FS:                      &logFS{FS: p.cfg.FS, p: p},
 		Comparer:                comparer,
 		Cache:                   p.cache,
 		MaxOpenFiles:            min(openTablesMax, openfiles.Limit()/openfiles.StoreShare),

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"syscall"
 
 	"github.com/cockroachdb/pebble/v2"
 	"github.com/cockroachdb/pebble/v2/vfs"
@@ -21,10 +22,24 @@ var errDiskFull = errors.New("the disk is full: free disk space and restart the 
 
 // openError adds the next step for the operator to an error from opening a store.
 func openError(dir string, err error) error {
-	if err != nil && strings.Contains(err.Error(), "unknown format major version") {
+	if isNewerFormat(err) {
 		return fmt.Errorf("%w (%w)", ErrNewerFormat, err)
 	}
 	return wrap(dir, err)
+}
+
+func isNewerFormat(err error) bool {
+	return err != nil && strings.Contains(err.Error(), "unknown format major version")
+}
+
+// markDamage converts an error of pebble.Open to a *base.Corruption if its cause is the content of the directory. Pebble
+// marks only some of these errors. An error of the operating system may pass, unless it reports a missing file.
+func markDamage(dir string, err error) error {
+	_, system := errors.AsType[syscall.Errno](err)
+	if err == nil || system && !isAbsent(err) || isNewerFormat(err) || errors.Is(err, pebble.ErrDBDoesNotExist) {
+		return err
+	}
+	return &base.Corruption{Where: dir, Cause: err}
 }
 
 // wrap converts an error of Pebble: corruption to a *base.Corruption, and a full disk to an error with the next step. It is cheap if err is nil.
@@ -71,7 +86,12 @@ func (p *Pebble) onBackgroundError(err error) {
 }
 
 // fail stops the engine and reports the error to OnFatal.
-func (p *Pebble) fail(err error) { p.life.fail(wrap("store", err)) }
+func (p *Pebble) fail(err error) {
+	if isAbsent(err) && p.life.running() {
+		err = fmt.Errorf("%w: %w", ErrFileGone, err)
+	}
+	p.life.fail(wrap("store", err))
+}
 
 // stop calls fail and blocks forever. It is for callbacks from which Pebble does not accept an error.
 func (p *Pebble) stop(err error) {

@@ -10,17 +10,18 @@ import (
 
 // logFS wraps the files of the write-ahead log. It counts their syncs, which are the unit for the disk cost of a put. Pebble panics if it cannot
 // create the next WAL file or close the previous one, for instance on a full disk. logFS stops the engine first, as for any other disk error, and
-// blocks the goroutine that hit the error.
+// blocks the goroutine that hit the error. It also records the syncs of the WAL and of the manifest (synced.go).
 type logFS struct {
 	vfs.FS
-	syncs   *atomic.Uint64
-	running func() bool // the engine is open and not being closed, so each closed WAL file has a successor
-	stop    func(error) // does not return
+	p *Pebble
 }
 
 // Create implements vfs.FS.
 func (l *logFS) Create(name string, cat vfs.DiskWriteCategory) (vfs.File, error) {
 	f, err := l.FS.Create(name, cat)
+	if n := fileNumber(name, manifestName); n > 0 && err == nil {
+		return &manifestFile{File: f, synced: &l.p.synced, number: n}, nil
+	}
 	return l.wrapLog(name, f, err)
 }
 
@@ -38,17 +39,19 @@ func (l *logFS) wrapLog(name string, f vfs.File, err error) (vfs.File, error) {
 		return f, err
 	}
 	if err == nil {
-		return &logFile{File: f, fs: l}, nil
+		return &logFile{File: f, p: l.p, number: fileNumber(name, walName), open: l.p.logs.add(name)}, nil
 	}
-	if l.running() {
-		l.stop(fmt.Errorf("cannot create a new WAL file: %w", err))
+	if l.p.life.running() {
+		l.p.stop(fmt.Errorf("cannot create a new WAL file: %w", err))
 	}
 	return f, err
 }
 
 type logFile struct {
 	vfs.File
-	fs     *logFS
+	p      *Pebble
+	number uint64
+	open   *openLog
 	failed atomic.Pointer[error] // first error of a write or sync
 }
 
@@ -59,22 +62,29 @@ func (f *logFile) Write(p []byte) (int, error) {
 }
 
 // Sync implements vfs.File.
-func (f *logFile) Sync() error {
-	f.fs.syncs.Add(1)
-	return f.recordError(f.File.Sync())
-}
+func (f *logFile) Sync() error { return f.sync(f.File.Sync) }
 
 // SyncData implements vfs.File.
-func (f *logFile) SyncData() error {
-	f.fs.syncs.Add(1)
-	return f.recordError(f.File.SyncData())
+func (f *logFile) SyncData() error { return f.sync(f.File.SyncData) }
+
+func (f *logFile) sync(do func() error) error {
+	f.p.syncs.Add(1)
+	err := do()
+	if err == nil {
+		err = f.p.checkSynced(f.open)
+	}
+	if err == nil {
+		f.p.synced.update(func(s *syncedState) { s.WAL = max(s.WAL, f.number) })
+	}
+	return f.recordError(err)
 }
 
 // Close implements vfs.File.
 func (f *logFile) Close() error {
+	f.open.remove()
 	err := f.recordError(f.File.Close())
-	if cause := f.failed.Load(); cause != nil && f.fs.running() {
-		f.fs.stop(fmt.Errorf("cannot close a WAL file: %w", *cause))
+	if cause := f.failed.Load(); cause != nil && f.p.life.running() { // then the file must get a successor
+		f.p.stop(fmt.Errorf("cannot close a WAL file: %w", *cause))
 	}
 	return err
 }

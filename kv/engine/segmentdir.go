@@ -60,7 +60,7 @@ func (d *pebbleSegments) Open(n uint64) (File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &segmentFile{f, d.p}, nil
+	return &segmentFile{f, d.p, nil}, nil
 }
 
 func (d *pebbleSegments) OpenWritable(n uint64) (File, error) {
@@ -71,11 +71,11 @@ func (d *pebbleSegments) OpenWritable(n uint64) (File, error) {
 	if err != nil {
 		return nil, wrap("store", err)
 	}
-	return &segmentFile{f, d.p}, nil
+	return &segmentFile{f, d.p, d.p.logs.add(d.path(n))}, nil
 }
 
 func (d *pebbleSegments) Rename(from, to uint64) error {
-	return wrap("store", d.fs.Rename(d.path(from), d.path(to)))
+	return wrap("store", d.p.logs.rename(d.path(from), d.path(to), d.fs.Rename))
 }
 
 func (d *pebbleSegments) Sync() error {
@@ -96,7 +96,8 @@ func (d *pebbleSegments) Remove(n uint64) error { return d.fs.Remove(d.path(n)) 
 // segmentFile counts its writes and syncs in the engine's metrics.
 type segmentFile struct {
 	vfs.File
-	p *Pebble
+	p    *Pebble
+	open *openLog // nil if the file is only read
 }
 
 func (f *segmentFile) WriteAt(b []byte, off int64) (int, error) {
@@ -107,7 +108,15 @@ func (f *segmentFile) WriteAt(b []byte, off int64) (int, error) {
 
 func (f *segmentFile) Sync() error {
 	f.p.syncs.Add(1)
-	return wrap("store", f.SyncData())
+	if err := f.SyncData(); err != nil {
+		return wrap("store", err)
+	}
+	return f.p.checkSynced(f.open)
+}
+
+func (f *segmentFile) Close() error {
+	f.open.remove()
+	return f.File.Close()
 }
 
 func (f *segmentFile) Size() (int64, error) {

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -118,6 +119,27 @@ func TestCorruptStore(t *testing.T) {
 		}
 	}
 	refused(t, p, p.store, "--replace-lost")
+	if code := p.wait(time.Second); code != 10 {
+		t.Errorf("got exit code %d, want 10", code)
+	}
+}
+
+// TestStoreDeletedWhileRunning: the node acknowledges no further put, and exits with advice.
+func TestStoreDeletedWhileRunning(t *testing.T) {
+	c := startCluster(t, 1)
+	p, kv := c.procs[0], c.client()
+	if _, err := kv.Put(t.Context(), "k", "before"); err != nil {
+		t.Fatal(err)
+	}
+	c.eventually(time.Minute, func() error { return os.RemoveAll(p.store) }) // the node may create a file meanwhile
+	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+	defer cancel()
+	if _, err := kv.Put(ctx, "k", "after"); err == nil {
+		t.Error("a put was acknowledged after the deletion")
+	}
+	if code := p.wait(time.Minute); code != 10 || !strings.Contains(p.log.String(), "put it back") {
+		t.Errorf("got exit code %d, want 10 and advice:\n%s", code, p.log)
+	}
 }
 
 // An operator starts nodes that wait, and makes the cluster by hand.

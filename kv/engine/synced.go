@@ -1,0 +1,164 @@
+package engine
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
+
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// Pebble takes a damaged record of its manifest for a torn write, a missing WAL file for an empty one, and a directory
+// without a marker for a new store. In each case it opens without some of the data, and deletes the tables that it no
+// longer knows. To tell damage from a crash, the file syncedName records what has been synced.
+//
+// That file is itself never synced. It is written after the syncs that it describes, so a stale one demands less, and
+// one that is torn, missing, or about another manifest is ignored. Release 0.2 neither reads nor writes it.
+
+const (
+	syncedName     = "SYNCED"
+	manifestMarker = "marker.manifest.*"
+	// Pebble's names of files, as formats of their numbers.
+	manifestName = "MANIFEST-%06d"
+	walName      = "%06d.log"
+	tableName    = "%06d.sst"
+)
+
+// syncedState is the content of the file, in big-endian order, followed by its CRC-32.
+type syncedState struct {
+	Manifest uint64 // number of the manifest
+	Length   int64  // of its synced part
+	CRC      uint32 // of that part
+	WAL      uint64 // number of the newest WAL file that was synced; 0: none since the store was opened
+}
+
+// syncedFile writes the file. It is safe for concurrent use. The zero value writes nothing.
+type syncedFile struct {
+	path string
+
+	mu    sync.Mutex
+	state syncedState
+}
+
+// update changes the state, and writes it if it differs. An error leaves a stale file, which is safe.
+func (f *syncedFile) update(change func(*syncedState)) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	before := f.state
+	if change(&f.state); f.path == "" || f.state == before {
+		return
+	}
+	if out, err := os.OpenFile(f.path, os.O_WRONLY|os.O_CREATE, 0o644); err == nil {
+		data, _ := binary.Append(nil, binary.BigEndian, f.state) // its size is fixed
+		_, _ = out.Write(binary.BigEndian.AppendUint32(data, crc32.ChecksumIEEE(data)))
+		_ = out.Close()
+	}
+}
+
+// readSynced returns the state in a file, or the zero value if it is missing or damaged.
+func readSynced(path string) (s syncedState) {
+	data, _ := os.ReadFile(path)
+	if n := binary.Size(s); len(data) == n+4 && crc32.ChecksumIEEE(data[:n]) == binary.BigEndian.Uint32(data[n:]) {
+		_, _ = binary.Decode(data, binary.BigEndian, &s) // the length was checked
+	}
+	return s
+}
+
+// checkBeforeOpen returns a *base.Corruption for the damage that Pebble would overlook, and prepares p.synced.
+func (p *Pebble) checkBeforeOpen() error {
+	store, err := pebble.Peek(p.cfg.Dir, p.cfg.FS)
+	if err != nil || !p.logs.onDisk {
+		return nil // opening the store returns the error
+	}
+	names, err := p.cfg.FS.List(p.cfg.Dir)
+	if err != nil {
+		return err
+	}
+	has := func(format string, least uint64) bool {
+		return slices.ContainsFunc(names, func(name string) bool { return fileNumber(name, format) >= least })
+	}
+	if !store.Exists && (has(walName, 1) || has(tableName, 1)) {
+		return &base.Corruption{Where: p.cfg.Dir, Cause: fmt.Errorf("the file %s is missing", manifestMarker)}
+	}
+	path := filepath.Join(p.cfg.Dir, syncedName)
+	state := readSynced(path)
+	current := store.Exists && state.Manifest == fileNumber(store.ManifestFilename, manifestName)
+	if current {
+		if err := checkManifest(store.ManifestFilename, state); err != nil {
+			return err
+		}
+		if state.WAL > 0 && !has(walName, state.WAL) {
+			return &base.Corruption{Where: p.cfg.Dir, Cause: fmt.Errorf("the file "+walName+" is missing", state.WAL)}
+		}
+	}
+	if p.cfg.ReadOnly || p.cfg.MustExist && !store.Exists {
+		return nil
+	}
+	p.synced.path = path
+	if current {
+		p.synced.state, p.synced.state.WAL = state, 0 // opening deletes the old WAL files before it creates a new one
+	} else if err := os.Remove(path); !isAbsent(err) { // a later manifest may get the number that the file names
+		return err
+	}
+	return nil
+}
+
+func checkManifest(path string, synced syncedState) error {
+	f, err := os.Open(path)
+	if isAbsent(err) {
+		return &base.Corruption{Where: path, Cause: errors.New("the file is missing")}
+	} else if err != nil {
+		return err
+	}
+	defer f.Close()
+	sum := crc32.NewIEEE()
+	n, err := io.Copy(sum, io.LimitReader(f, synced.Length))
+	if err == nil && (n != synced.Length || sum.Sum32() != synced.CRC) {
+		return &base.Corruption{Where: path, Cause: fmt.Errorf("its first %d bytes are damaged or missing", synced.Length)}
+	}
+	return err
+}
+
+// fileNumber returns the number in the name of a file, or 0 if the name does not have the format.
+func fileNumber(path, format string) (n uint64) {
+	name := filepath.Base(path)
+	anyWidth := strings.Replace(format, "%06d", "%d", 1)
+	if _, err := fmt.Sscanf(name, anyWidth, &n); err != nil || name != fmt.Sprintf(format, n) {
+		return 0
+	}
+	return n
+}
+
+// manifestFile records its syncs in a syncedFile. Pebble only appends to it, from one goroutine at a time.
+type manifestFile struct {
+	vfs.File
+	synced *syncedFile
+	number uint64
+	length int64
+	crc    uint32
+}
+
+// Write implements vfs.File.
+func (f *manifestFile) Write(b []byte) (int, error) {
+	f.length, f.crc = f.length+int64(len(b)), crc32.Update(f.crc, crc32.IEEETable, b) // Write may modify b
+	return f.File.Write(b)
+}
+
+// Sync implements vfs.File. Pebble does not sync the file again after an error of Write.
+func (f *manifestFile) Sync() error {
+	err := f.File.Sync()
+	if err == nil {
+		f.synced.update(func(s *syncedState) { s.Manifest, s.Length, s.CRC = f.number, f.length, f.crc })
+	}
+	return err
+}
