@@ -127,6 +127,6 @@ func (s *skew) set(step time.Duration, drift int64, frozen bool) {
 	machine := store.Now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.shownThen, s.changedAt = max(1, s.read(machine).Add(step)), machine
+	s.shownThen, s.changedAt = s.read(machine).Add(step), machine
 	s.drift, s.frozen = drift, frozen
 }

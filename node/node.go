@@ -69,6 +69,7 @@ type Node struct {
 	server    *server.Server
 	http      *server.HTTPHandler
 	faults    *faults                // injects disk and clock faults in tests
+	clock     *membership.Clock      // the source of all times that the node stores or enforces
 	member    atomic.Pointer[member] // nil until all parts are started
 
 	serving     chan struct{} // closed when the node first serves
@@ -117,7 +118,8 @@ func New(cfg Config) (*Node, error) {
 		cfg: cfg, log: log, faults: newFaults(&cfg),
 		serving: make(chan struct{}), ready: make(chan struct{}), fatal: make(chan error, 1),
 	}
-	n.guard = auth.NewGuard(cfg.Logger, n.faults.unixMicros)
+	n.clock = membership.NewClock(n.faults.unixMicros, n.faults.clock)
+	n.guard = auth.NewGuard(cfg.Logger, n.clock.UnixMicros)
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	return n, nil
 }
@@ -191,6 +193,7 @@ func (n *Node) open() (err error) {
 	n.joiner, err = membership.NewJoiner(membership.JoinConfig{
 		Store: n.disk, Self: n.record(), Lineage: n.disk.Lineage(), Addresses: n.cfg.Join, Expect: n.cfg.BootstrapExpect,
 		ReplaceLost: n.cfg.ReplaceLost, Found: n.onNodeFound, Dial: n.dialMembers(), Logger: n.cfg.Logger,
+		UnixMicros: n.faults.unixMicros,
 	})
 	if err != nil {
 		return err
@@ -243,7 +246,7 @@ func (n *Node) run() error {
 
 // newMember creates the parts. Nothing runs yet.
 func (n *Node) newMember() (*member, error) {
-	m, id, log, micros := &member{}, n.disk.Identity(), n.cfg.Logger, n.faults.unixMicros
+	m, id, log, micros := &member{}, n.disk.Identity(), n.cfg.Logger, n.clock.UnixMicros
 	self := n.disk.Node()
 	outdated := func(err error) { m.store.Fatal(err) } // this store is an old copy: stop it before it sends anything else
 	var err error
@@ -262,14 +265,17 @@ func (n *Node) newMember() (*member, error) {
 	if err != nil {
 		return nil, err
 	}
-	m.router = router.New(router.Config{Node: self, CreatedMicros: id.ClusterCreatedUnixMicros, UnixMicros: micros, Tracer: n.tracer, Logger: log}, m.store, m.transport, n.registry)
+	m.router = router.New(router.Config{
+		Node: self, CreatedMicros: id.ClusterCreatedUnixMicros, UnixMicros: n.clock.EarliestMicros,
+		Tracer: n.tracer, Logger: log,
+	}, m.store, m.transport, n.registry)
 	m.events = events.Open(events.Config{Path: filepath.Join(n.cfg.StoreDir, "events"), Node: self, Incarnation: n.disk.Incarnation(), UnixMicros: micros, Logger: log})
 	m.passes = recorder.Open(recorder.Config{Path: filepath.Join(n.cfg.StoreDir, "passes"), MaxBytes: passesBytes, Logger: log})
 	if m.shards, err = shards.New(shards.Config{Node: self, Groups: n.cfg.Shards, Events: m.events, Logger: log}, m.store, m.router, n.registry); err != nil {
 		return nil, err
 	}
 	m.members, err = membership.New(membership.Config{
-		Address: n.cfg.Advertise, Version: n.cfg.Version, StoreDir: n.cfg.StoreDir, UnixMicros: micros, OnServing: n.recordServing(m.events), OnFinal: n.fail,
+		Address: n.cfg.Advertise, Version: n.cfg.Version, StoreDir: n.cfg.StoreDir, Clock: n.clock, OnServing: n.recordServing(m.events), OnFinal: n.fail,
 		Database: m.shards, Events: m.events, Dial: n.dialMembers(), DialJoiner: membership.DialerWith(n.creds.ToJoiners()), Logger: log,
 	}, n.joiner, n.registry, n.disk, m.store, m.router, m.transport)
 	if err != nil {

@@ -160,7 +160,7 @@ func (s nodeStatus) NodeStatus(ctx context.Context, node base.NodeID, ranges boo
 // reading returns the values for a metrics scrape. It calls no other node, and waits for no loop.
 func (n *Node) reading() *server.Reading {
 	r := &server.Reading{Version: n.cfg.Version, EtcdVersion: server.EtcdVersion, Calls: n.server.CallCounts(), Keyspaces: n.server.KeyspaceCounts()}
-	r.LogLinesDropped = n.log.Dropped()
+	r.LogLinesDropped, r.ClockOffset = n.log.Dropped(), n.clock.Offset()
 	r.Healthy, r.Unhealthy = n.http.HealthChecks()
 	r.Received, r.Sent = n.server.Traffic()
 	m := n.member.Load()

@@ -3393,7 +3393,8 @@ func (x *ConsentRequest) GetInit() bool {
 type ConsentResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Granted       bool                   `protobuf:"varint,1,opt,name=granted,proto3" json:"granted,omitempty"`
-	Reason        string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"` // reason for refusing
+	Reason        string                 `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`                            // reason for refusing
+	UnixMicros    int64                  `protobuf:"varint,3,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // the node's wall clock; 0: unknown
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3440,6 +3441,13 @@ func (x *ConsentResponse) GetReason() string {
 		return x.Reason
 	}
 	return ""
+}
+
+func (x *ConsentResponse) GetUnixMicros() int64 {
+	if x != nil {
+		return x.UnixMicros
+	}
+	return 0
 }
 
 type AnnounceRequest struct {
@@ -3612,6 +3620,7 @@ type StatusResponse struct {
 	Nodes         []*NodeEntry           `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	Ranges        []*RangeEntry          `protobuf:"bytes,3,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	ShardGroups   []*ShardGroupStatus    `protobuf:"bytes,4,rep,name=shard_groups,json=shardGroups,proto3" json:"shard_groups,omitempty"`
+	Ahead         []*KeyspaceAhead       `protobuf:"bytes,30,rep,name=ahead,proto3" json:"ahead,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3674,6 +3683,90 @@ func (x *StatusResponse) GetShardGroups() []*ShardGroupStatus {
 	return nil
 }
 
+func (x *StatusResponse) GetAhead() []*KeyspaceAhead {
+	if x != nil {
+		return x.Ahead
+	}
+	return nil
+}
+
+// KeyspaceAhead describes the ranges of a sharded keyspace whose revisions are far ahead of the time.
+type KeyspaceAhead struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	KeyspaceId    uint64                 `protobuf:"varint,1,opt,name=keyspace_id,json=keyspaceId,proto3" json:"keyspace_id,omitempty"`
+	Keyspace      string                 `protobuf:"bytes,2,opt,name=keyspace,proto3" json:"keyspace,omitempty"`                        // its name; only in a StatusResponse
+	Ranges        uint64                 `protobuf:"varint,3,opt,name=ranges,proto3" json:"ranges,omitempty"`                           // the number of these ranges
+	RangeId       uint64                 `protobuf:"varint,4,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`          // the range that is furthest ahead
+	LeadMicros    int64                  `protobuf:"varint,5,opt,name=lead_micros,json=leadMicros,proto3" json:"lead_micros,omitempty"` // how far that range is ahead
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyspaceAhead) Reset() {
+	*x = KeyspaceAhead{}
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[59]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyspaceAhead) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyspaceAhead) ProtoMessage() {}
+
+func (x *KeyspaceAhead) ProtoReflect() protoreflect.Message {
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[59]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyspaceAhead.ProtoReflect.Descriptor instead.
+func (*KeyspaceAhead) Descriptor() ([]byte, []int) {
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{59}
+}
+
+func (x *KeyspaceAhead) GetKeyspaceId() uint64 {
+	if x != nil {
+		return x.KeyspaceId
+	}
+	return 0
+}
+
+func (x *KeyspaceAhead) GetKeyspace() string {
+	if x != nil {
+		return x.Keyspace
+	}
+	return ""
+}
+
+func (x *KeyspaceAhead) GetRanges() uint64 {
+	if x != nil {
+		return x.Ranges
+	}
+	return 0
+}
+
+func (x *KeyspaceAhead) GetRangeId() uint64 {
+	if x != nil {
+		return x.RangeId
+	}
+	return 0
+}
+
+func (x *KeyspaceAhead) GetLeadMicros() int64 {
+	if x != nil {
+		return x.LeadMicros
+	}
+	return 0
+}
+
 type NodeEntry struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          *metapb.NodeRecord     `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -3690,7 +3783,7 @@ type NodeEntry struct {
 
 func (x *NodeEntry) Reset() {
 	*x = NodeEntry{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[59]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3702,7 +3795,7 @@ func (x *NodeEntry) String() string {
 func (*NodeEntry) ProtoMessage() {}
 
 func (x *NodeEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[59]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3715,7 +3808,7 @@ func (x *NodeEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeEntry.ProtoReflect.Descriptor instead.
 func (*NodeEntry) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{59}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *NodeEntry) GetNode() *metapb.NodeRecord {
@@ -3788,7 +3881,7 @@ type SupportEntry struct {
 
 func (x *SupportEntry) Reset() {
 	*x = SupportEntry{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[60]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3800,7 +3893,7 @@ func (x *SupportEntry) String() string {
 func (*SupportEntry) ProtoMessage() {}
 
 func (x *SupportEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[60]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3813,7 +3906,7 @@ func (x *SupportEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SupportEntry.ProtoReflect.Descriptor instead.
 func (*SupportEntry) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{60}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *SupportEntry) GetNode() uint64 {
@@ -3867,7 +3960,7 @@ type RangeEntry struct {
 
 func (x *RangeEntry) Reset() {
 	*x = RangeEntry{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[61]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3879,7 +3972,7 @@ func (x *RangeEntry) String() string {
 func (*RangeEntry) ProtoMessage() {}
 
 func (x *RangeEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[61]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3892,7 +3985,7 @@ func (x *RangeEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeEntry.ProtoReflect.Descriptor instead.
 func (*RangeEntry) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{61}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *RangeEntry) GetDescriptor_() *metapb.RangeDescriptor {
@@ -3963,7 +4056,7 @@ type Lease struct {
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[62]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3975,7 +4068,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[62]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3988,7 +4081,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{62}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *Lease) GetLeftMicros() int64 {
@@ -4027,7 +4120,7 @@ type ReplicaEntry struct {
 
 func (x *ReplicaEntry) Reset() {
 	*x = ReplicaEntry{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[63]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4039,7 +4132,7 @@ func (x *ReplicaEntry) String() string {
 func (*ReplicaEntry) ProtoMessage() {}
 
 func (x *ReplicaEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[63]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4052,7 +4145,7 @@ func (x *ReplicaEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaEntry.ProtoReflect.Descriptor instead.
 func (*ReplicaEntry) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{63}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ReplicaEntry) GetNode() uint64 {
@@ -4110,13 +4203,14 @@ type NodeStatusRequest struct {
 	RangeId       uint64                 `protobuf:"varint,2,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"` // with ranges: return only the replica of this range; 0: all replicas
 	Shards        *ListShardsRequest     `protobuf:"bytes,3,opt,name=shards,proto3" json:"shards,omitempty"`                   // also return agents and shards; an empty group selects all agents
 	Events        *ListEventsRequest     `protobuf:"bytes,4,opt,name=events,proto3" json:"events,omitempty"`                   // also return events
+	Ahead         bool                   `protobuf:"varint,30,opt,name=ahead,proto3" json:"ahead,omitempty"`                   // also look for ranges whose revisions are ahead of the time
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodeStatusRequest) Reset() {
 	*x = NodeStatusRequest{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[64]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4128,7 +4222,7 @@ func (x *NodeStatusRequest) String() string {
 func (*NodeStatusRequest) ProtoMessage() {}
 
 func (x *NodeStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[64]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4141,7 +4235,7 @@ func (x *NodeStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatusRequest.ProtoReflect.Descriptor instead.
 func (*NodeStatusRequest) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{64}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *NodeStatusRequest) GetRanges() bool {
@@ -4172,6 +4266,13 @@ func (x *NodeStatusRequest) GetEvents() *ListEventsRequest {
 	return nil
 }
 
+func (x *NodeStatusRequest) GetAhead() bool {
+	if x != nil {
+		return x.Ahead
+	}
+	return false
+}
+
 type NodeStatusResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Node          *metapb.NodeRecord     `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
@@ -4186,13 +4287,14 @@ type NodeStatusResponse struct {
 	Report        *metapb.NodeReport     `protobuf:"bytes,15,opt,name=report,proto3" json:"report,omitempty"`
 	UnixMicros    int64                  `protobuf:"varint,21,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"` // as in NodeEntry
 	Alarms        []string               `protobuf:"bytes,22,rep,name=alarms,proto3" json:"alarms,omitempty"`
+	Ahead         []*KeyspaceAhead       `protobuf:"bytes,30,rep,name=ahead,proto3" json:"ahead,omitempty"` // among the ranges that the node leads
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *NodeStatusResponse) Reset() {
 	*x = NodeStatusResponse{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[65]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4204,7 +4306,7 @@ func (x *NodeStatusResponse) String() string {
 func (*NodeStatusResponse) ProtoMessage() {}
 
 func (x *NodeStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[65]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4217,7 +4319,7 @@ func (x *NodeStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeStatusResponse.ProtoReflect.Descriptor instead.
 func (*NodeStatusResponse) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{65}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *NodeStatusResponse) GetNode() *metapb.NodeRecord {
@@ -4304,6 +4406,13 @@ func (x *NodeStatusResponse) GetAlarms() []string {
 	return nil
 }
 
+func (x *NodeStatusResponse) GetAhead() []*KeyspaceAhead {
+	if x != nil {
+		return x.Ahead
+	}
+	return nil
+}
+
 // StoreMetrics contains counters since the start of the node, and gauges.
 type StoreMetrics struct {
 	state              protoimpl.MessageState `protogen:"open.v1"`
@@ -4331,7 +4440,7 @@ type StoreMetrics struct {
 
 func (x *StoreMetrics) Reset() {
 	*x = StoreMetrics{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[66]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4343,7 +4452,7 @@ func (x *StoreMetrics) String() string {
 func (*StoreMetrics) ProtoMessage() {}
 
 func (x *StoreMetrics) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[66]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4356,7 +4465,7 @@ func (x *StoreMetrics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreMetrics.ProtoReflect.Descriptor instead.
 func (*StoreMetrics) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{66}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *StoreMetrics) GetSyncs() uint64 {
@@ -4506,7 +4615,7 @@ type ReplicaStatus struct {
 
 func (x *ReplicaStatus) Reset() {
 	*x = ReplicaStatus{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[67]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4518,7 +4627,7 @@ func (x *ReplicaStatus) String() string {
 func (*ReplicaStatus) ProtoMessage() {}
 
 func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[67]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4531,7 +4640,7 @@ func (x *ReplicaStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplicaStatus.ProtoReflect.Descriptor instead.
 func (*ReplicaStatus) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{67}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *ReplicaStatus) GetDescriptor_() *metapb.RangeDescriptor {
@@ -4639,7 +4748,7 @@ type Progress struct {
 
 func (x *Progress) Reset() {
 	*x = Progress{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[68]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4651,7 +4760,7 @@ func (x *Progress) String() string {
 func (*Progress) ProtoMessage() {}
 
 func (x *Progress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[68]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4664,7 +4773,7 @@ func (x *Progress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Progress.ProtoReflect.Descriptor instead.
 func (*Progress) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{68}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *Progress) GetReplicaId() uint64 {
@@ -4717,7 +4826,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[69]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4729,7 +4838,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[69]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4742,7 +4851,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{69}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *Route) GetKeyspaceId() uint64 {
@@ -4790,7 +4899,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[70]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4802,7 +4911,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[70]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4815,7 +4924,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{70}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -4847,7 +4956,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[71]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4859,7 +4968,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_api_clusterpb_cluster_proto_msgTypes[71]
+	mi := &file_api_clusterpb_cluster_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4872,7 +4981,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{71}
+	return file_api_clusterpb_cluster_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *Failure) GetKind() FailureKind {
@@ -5130,10 +5239,12 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x0eConsentRequest\x120\n" +
 	"\x14candidate_store_uuid\x18\x01 \x01(\fR\x12candidateStoreUuid\x12+\n" +
 	"\x11candidate_address\x18\x02 \x01(\tR\x10candidateAddress\x12\x12\n" +
-	"\x04init\x18\x03 \x01(\bR\x04init\"C\n" +
+	"\x04init\x18\x03 \x01(\bR\x04init\"d\n" +
 	"\x0fConsentResponse\x12\x18\n" +
 	"\agranted\x18\x01 \x01(\bR\agranted\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x91\x01\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x1f\n" +
+	"\vunix_micros\x18\x03 \x01(\x03R\n" +
+	"unixMicros\"\x91\x01\n" +
 	"\x0fAnnounceRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x12-\n" +
@@ -5144,13 +5255,22 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x04root\x18\x02 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x04root\"J\n" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06ranges\x18\x01 \x01(\bR\x06ranges\x12!\n" +
-	"\fshard_groups\x18\x02 \x01(\bR\vshardGroups\"\xdf\x01\n" +
+	"\fshard_groups\x18\x02 \x01(\bR\vshardGroups\"\x96\x02\n" +
 	"\x0eStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x121\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x1b.cairn.cluster.v1.NodeEntryR\x05nodes\x124\n" +
 	"\x06ranges\x18\x03 \x03(\v2\x1c.cairn.cluster.v1.RangeEntryR\x06ranges\x12E\n" +
-	"\fshard_groups\x18\x04 \x03(\v2\".cairn.cluster.v1.ShardGroupStatusR\vshardGroups\"\xce\x02\n" +
+	"\fshard_groups\x18\x04 \x03(\v2\".cairn.cluster.v1.ShardGroupStatusR\vshardGroups\x125\n" +
+	"\x05ahead\x18\x1e \x03(\v2\x1f.cairn.cluster.v1.KeyspaceAheadR\x05ahead\"\xa0\x01\n" +
+	"\rKeyspaceAhead\x12\x1f\n" +
+	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
+	"keyspaceId\x12\x1a\n" +
+	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12\x16\n" +
+	"\x06ranges\x18\x03 \x01(\x04R\x06ranges\x12\x19\n" +
+	"\brange_id\x18\x04 \x01(\x04R\arangeId\x12\x1f\n" +
+	"\vlead_micros\x18\x05 \x01(\x03R\n" +
+	"leadMicros\"\xce\x02\n" +
 	"\tNodeEntry\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12\x1c\n" +
 	"\treachable\x18\x02 \x01(\bR\treachable\x12\x14\n" +
@@ -5196,12 +5316,13 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x05match\x18\x04 \x01(\x04R\x05match\x12\x18\n" +
 	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12\x1c\n" +
 	"\treachable\x18\x06 \x01(\bR\treachable\x12\x18\n" +
-	"\acopying\x18\a \x01(\bR\acopying\"\xc0\x01\n" +
+	"\acopying\x18\a \x01(\bR\acopying\"\xd6\x01\n" +
 	"\x11NodeStatusRequest\x12\x16\n" +
 	"\x06ranges\x18\x01 \x01(\bR\x06ranges\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12;\n" +
 	"\x06shards\x18\x03 \x01(\v2#.cairn.cluster.v1.ListShardsRequestR\x06shards\x12;\n" +
-	"\x06events\x18\x04 \x01(\v2#.cairn.cluster.v1.ListEventsRequestR\x06events\"\xfc\x04\n" +
+	"\x06events\x18\x04 \x01(\v2#.cairn.cluster.v1.ListEventsRequestR\x06events\x12\x14\n" +
+	"\x05ahead\x18\x1e \x01(\bR\x05ahead\"\xb3\x05\n" +
 	"\x12NodeStatusResponse\x12-\n" +
 	"\x04node\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x04node\x12;\n" +
 	"\breplicas\x18\x02 \x03(\v2\x1f.cairn.cluster.v1.ReplicaStatusR\breplicas\x124\n" +
@@ -5215,7 +5336,8 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06report\x18\x0f \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\x12\x1f\n" +
 	"\vunix_micros\x18\x15 \x01(\x03R\n" +
 	"unixMicros\x12\x16\n" +
-	"\x06alarms\x18\x16 \x03(\tR\x06alarms\"\x8d\x05\n" +
+	"\x06alarms\x18\x16 \x03(\tR\x06alarms\x125\n" +
+	"\x05ahead\x18\x1e \x03(\v2\x1f.cairn.cluster.v1.KeyspaceAheadR\x05ahead\"\x8d\x05\n" +
 	"\fStoreMetrics\x12\x14\n" +
 	"\x05syncs\x18\x01 \x01(\x04R\x05syncs\x12#\n" +
 	"\rbytes_written\x18\x02 \x01(\x04R\fbytesWritten\x12\x1d\n" +
@@ -5377,7 +5499,7 @@ func file_api_clusterpb_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_api_clusterpb_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_api_clusterpb_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
+var file_api_clusterpb_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 74)
 var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(NodeChange)(0),                   // 0: cairn.cluster.v1.NodeChange
 	(OperationChange)(0),              // 1: cairn.cluster.v1.OperationChange
@@ -5443,215 +5565,218 @@ var file_api_clusterpb_cluster_proto_goTypes = []any{
 	(*AnnounceResponse)(nil),          // 61: cairn.cluster.v1.AnnounceResponse
 	(*StatusRequest)(nil),             // 62: cairn.cluster.v1.StatusRequest
 	(*StatusResponse)(nil),            // 63: cairn.cluster.v1.StatusResponse
-	(*NodeEntry)(nil),                 // 64: cairn.cluster.v1.NodeEntry
-	(*SupportEntry)(nil),              // 65: cairn.cluster.v1.SupportEntry
-	(*RangeEntry)(nil),                // 66: cairn.cluster.v1.RangeEntry
-	(*Lease)(nil),                     // 67: cairn.cluster.v1.Lease
-	(*ReplicaEntry)(nil),              // 68: cairn.cluster.v1.ReplicaEntry
-	(*NodeStatusRequest)(nil),         // 69: cairn.cluster.v1.NodeStatusRequest
-	(*NodeStatusResponse)(nil),        // 70: cairn.cluster.v1.NodeStatusResponse
-	(*StoreMetrics)(nil),              // 71: cairn.cluster.v1.StoreMetrics
-	(*ReplicaStatus)(nil),             // 72: cairn.cluster.v1.ReplicaStatus
-	(*Progress)(nil),                  // 73: cairn.cluster.v1.Progress
-	(*Route)(nil),                     // 74: cairn.cluster.v1.Route
-	(*NodeAddress)(nil),               // 75: cairn.cluster.v1.NodeAddress
-	(*Failure)(nil),                   // 76: cairn.cluster.v1.Failure
-	nil,                               // 77: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry
-	(*metapb.NodeRecord)(nil),         // 78: cairn.meta.v1.NodeRecord
-	(*metapb.NodeHealth)(nil),         // 79: cairn.meta.v1.NodeHealth
-	(*metapb.Operation)(nil),          // 80: cairn.meta.v1.Operation
-	(*metapb.PolicyRecord)(nil),       // 81: cairn.meta.v1.PolicyRecord
-	(*metapb.Explanation)(nil),        // 82: cairn.meta.v1.Explanation
-	(*metapb.ShardGroup)(nil),         // 83: cairn.meta.v1.ShardGroup
-	(*metapb.PlacementPolicy)(nil),    // 84: cairn.meta.v1.PlacementPolicy
-	(*metapb.RangeDescriptor)(nil),    // 85: cairn.meta.v1.RangeDescriptor
-	(*metapb.KeyspaceRecord)(nil),     // 86: cairn.meta.v1.KeyspaceRecord
-	(metapb.Conversion)(0),            // 87: cairn.meta.v1.Conversion
-	(*metapb.Lineage)(nil),            // 88: cairn.meta.v1.Lineage
-	(*ShardGroupStatus)(nil),          // 89: cairn.cluster.v1.ShardGroupStatus
-	(*metapb.NodeReport)(nil),         // 90: cairn.meta.v1.NodeReport
-	(metapb.ReplicaRole)(0),           // 91: cairn.meta.v1.ReplicaRole
-	(*ListShardsRequest)(nil),         // 92: cairn.cluster.v1.ListShardsRequest
-	(*ListEventsRequest)(nil),         // 93: cairn.cluster.v1.ListEventsRequest
-	(*AgentStatus)(nil),               // 94: cairn.cluster.v1.AgentStatus
-	(*ShardStatus)(nil),               // 95: cairn.cluster.v1.ShardStatus
-	(*ShardCopying)(nil),              // 96: cairn.cluster.v1.ShardCopying
-	(*ListEventsResponse)(nil),        // 97: cairn.cluster.v1.ListEventsResponse
-	(*SetConfigRequest)(nil),          // 98: cairn.cluster.v1.SetConfigRequest
-	(*GetConfigRequest)(nil),          // 99: cairn.cluster.v1.GetConfigRequest
-	(*ListConfigsRequest)(nil),        // 100: cairn.cluster.v1.ListConfigsRequest
-	(*DeleteConfigRequest)(nil),       // 101: cairn.cluster.v1.DeleteConfigRequest
-	(*WatchConfigRequest)(nil),        // 102: cairn.cluster.v1.WatchConfigRequest
-	(*GetClusterVersionRequest)(nil),  // 103: cairn.cluster.v1.GetClusterVersionRequest
-	(*FinalizeUpgradeRequest)(nil),    // 104: cairn.cluster.v1.FinalizeUpgradeRequest
-	(*WhatIfRequest)(nil),             // 105: cairn.cluster.v1.WhatIfRequest
-	(*BundleRequest)(nil),             // 106: cairn.cluster.v1.BundleRequest
-	(*ListShardsResponse)(nil),        // 107: cairn.cluster.v1.ListShardsResponse
-	(*SetConfigResponse)(nil),         // 108: cairn.cluster.v1.SetConfigResponse
-	(*GetConfigResponse)(nil),         // 109: cairn.cluster.v1.GetConfigResponse
-	(*ListConfigsResponse)(nil),       // 110: cairn.cluster.v1.ListConfigsResponse
-	(*DeleteConfigResponse)(nil),      // 111: cairn.cluster.v1.DeleteConfigResponse
-	(*WatchConfigResponse)(nil),       // 112: cairn.cluster.v1.WatchConfigResponse
-	(*GetClusterVersionResponse)(nil), // 113: cairn.cluster.v1.GetClusterVersionResponse
-	(*FinalizeUpgradeResponse)(nil),   // 114: cairn.cluster.v1.FinalizeUpgradeResponse
-	(*WhatIfResponse)(nil),            // 115: cairn.cluster.v1.WhatIfResponse
-	(*BundleResponse)(nil),            // 116: cairn.cluster.v1.BundleResponse
+	(*KeyspaceAhead)(nil),             // 64: cairn.cluster.v1.KeyspaceAhead
+	(*NodeEntry)(nil),                 // 65: cairn.cluster.v1.NodeEntry
+	(*SupportEntry)(nil),              // 66: cairn.cluster.v1.SupportEntry
+	(*RangeEntry)(nil),                // 67: cairn.cluster.v1.RangeEntry
+	(*Lease)(nil),                     // 68: cairn.cluster.v1.Lease
+	(*ReplicaEntry)(nil),              // 69: cairn.cluster.v1.ReplicaEntry
+	(*NodeStatusRequest)(nil),         // 70: cairn.cluster.v1.NodeStatusRequest
+	(*NodeStatusResponse)(nil),        // 71: cairn.cluster.v1.NodeStatusResponse
+	(*StoreMetrics)(nil),              // 72: cairn.cluster.v1.StoreMetrics
+	(*ReplicaStatus)(nil),             // 73: cairn.cluster.v1.ReplicaStatus
+	(*Progress)(nil),                  // 74: cairn.cluster.v1.Progress
+	(*Route)(nil),                     // 75: cairn.cluster.v1.Route
+	(*NodeAddress)(nil),               // 76: cairn.cluster.v1.NodeAddress
+	(*Failure)(nil),                   // 77: cairn.cluster.v1.Failure
+	nil,                               // 78: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry
+	(*metapb.NodeRecord)(nil),         // 79: cairn.meta.v1.NodeRecord
+	(*metapb.NodeHealth)(nil),         // 80: cairn.meta.v1.NodeHealth
+	(*metapb.Operation)(nil),          // 81: cairn.meta.v1.Operation
+	(*metapb.PolicyRecord)(nil),       // 82: cairn.meta.v1.PolicyRecord
+	(*metapb.Explanation)(nil),        // 83: cairn.meta.v1.Explanation
+	(*metapb.ShardGroup)(nil),         // 84: cairn.meta.v1.ShardGroup
+	(*metapb.PlacementPolicy)(nil),    // 85: cairn.meta.v1.PlacementPolicy
+	(*metapb.RangeDescriptor)(nil),    // 86: cairn.meta.v1.RangeDescriptor
+	(*metapb.KeyspaceRecord)(nil),     // 87: cairn.meta.v1.KeyspaceRecord
+	(metapb.Conversion)(0),            // 88: cairn.meta.v1.Conversion
+	(*metapb.Lineage)(nil),            // 89: cairn.meta.v1.Lineage
+	(*ShardGroupStatus)(nil),          // 90: cairn.cluster.v1.ShardGroupStatus
+	(*metapb.NodeReport)(nil),         // 91: cairn.meta.v1.NodeReport
+	(metapb.ReplicaRole)(0),           // 92: cairn.meta.v1.ReplicaRole
+	(*ListShardsRequest)(nil),         // 93: cairn.cluster.v1.ListShardsRequest
+	(*ListEventsRequest)(nil),         // 94: cairn.cluster.v1.ListEventsRequest
+	(*AgentStatus)(nil),               // 95: cairn.cluster.v1.AgentStatus
+	(*ShardStatus)(nil),               // 96: cairn.cluster.v1.ShardStatus
+	(*ShardCopying)(nil),              // 97: cairn.cluster.v1.ShardCopying
+	(*ListEventsResponse)(nil),        // 98: cairn.cluster.v1.ListEventsResponse
+	(*SetConfigRequest)(nil),          // 99: cairn.cluster.v1.SetConfigRequest
+	(*GetConfigRequest)(nil),          // 100: cairn.cluster.v1.GetConfigRequest
+	(*ListConfigsRequest)(nil),        // 101: cairn.cluster.v1.ListConfigsRequest
+	(*DeleteConfigRequest)(nil),       // 102: cairn.cluster.v1.DeleteConfigRequest
+	(*WatchConfigRequest)(nil),        // 103: cairn.cluster.v1.WatchConfigRequest
+	(*GetClusterVersionRequest)(nil),  // 104: cairn.cluster.v1.GetClusterVersionRequest
+	(*FinalizeUpgradeRequest)(nil),    // 105: cairn.cluster.v1.FinalizeUpgradeRequest
+	(*WhatIfRequest)(nil),             // 106: cairn.cluster.v1.WhatIfRequest
+	(*BundleRequest)(nil),             // 107: cairn.cluster.v1.BundleRequest
+	(*ListShardsResponse)(nil),        // 108: cairn.cluster.v1.ListShardsResponse
+	(*SetConfigResponse)(nil),         // 109: cairn.cluster.v1.SetConfigResponse
+	(*GetConfigResponse)(nil),         // 110: cairn.cluster.v1.GetConfigResponse
+	(*ListConfigsResponse)(nil),       // 111: cairn.cluster.v1.ListConfigsResponse
+	(*DeleteConfigResponse)(nil),      // 112: cairn.cluster.v1.DeleteConfigResponse
+	(*WatchConfigResponse)(nil),       // 113: cairn.cluster.v1.WatchConfigResponse
+	(*GetClusterVersionResponse)(nil), // 114: cairn.cluster.v1.GetClusterVersionResponse
+	(*FinalizeUpgradeResponse)(nil),   // 115: cairn.cluster.v1.FinalizeUpgradeResponse
+	(*WhatIfResponse)(nil),            // 116: cairn.cluster.v1.WhatIfResponse
+	(*BundleResponse)(nil),            // 117: cairn.cluster.v1.BundleResponse
 }
 var file_api_clusterpb_cluster_proto_depIdxs = []int32{
 	7,   // 0: cairn.cluster.v1.ListNodesResponse.nodes:type_name -> cairn.cluster.v1.NodeInfo
-	78,  // 1: cairn.cluster.v1.NodeInfo.record:type_name -> cairn.meta.v1.NodeRecord
-	79,  // 2: cairn.cluster.v1.NodeInfo.health:type_name -> cairn.meta.v1.NodeHealth
+	79,  // 1: cairn.cluster.v1.NodeInfo.record:type_name -> cairn.meta.v1.NodeRecord
+	80,  // 2: cairn.cluster.v1.NodeInfo.health:type_name -> cairn.meta.v1.NodeHealth
 	0,   // 3: cairn.cluster.v1.ChangeNodeRequest.change:type_name -> cairn.cluster.v1.NodeChange
-	78,  // 4: cairn.cluster.v1.ChangeNodeResponse.record:type_name -> cairn.meta.v1.NodeRecord
-	80,  // 5: cairn.cluster.v1.StartOperationRequest.operation:type_name -> cairn.meta.v1.Operation
-	80,  // 6: cairn.cluster.v1.StartOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	80,  // 7: cairn.cluster.v1.ListOperationsResponse.operations:type_name -> cairn.meta.v1.Operation
+	79,  // 4: cairn.cluster.v1.ChangeNodeResponse.record:type_name -> cairn.meta.v1.NodeRecord
+	81,  // 5: cairn.cluster.v1.StartOperationRequest.operation:type_name -> cairn.meta.v1.Operation
+	81,  // 6: cairn.cluster.v1.StartOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	81,  // 7: cairn.cluster.v1.ListOperationsResponse.operations:type_name -> cairn.meta.v1.Operation
 	1,   // 8: cairn.cluster.v1.ChangeOperationRequest.change:type_name -> cairn.cluster.v1.OperationChange
-	80,  // 9: cairn.cluster.v1.ChangeOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	80,  // 10: cairn.cluster.v1.WatchOperationResponse.operation:type_name -> cairn.meta.v1.Operation
-	81,  // 11: cairn.cluster.v1.GetPolicyResponse.stored:type_name -> cairn.meta.v1.PolicyRecord
-	81,  // 12: cairn.cluster.v1.GetPolicyResponse.effective:type_name -> cairn.meta.v1.PolicyRecord
-	81,  // 13: cairn.cluster.v1.SetPolicyRequest.policy:type_name -> cairn.meta.v1.PolicyRecord
-	81,  // 14: cairn.cluster.v1.SetPolicyResponse.policy:type_name -> cairn.meta.v1.PolicyRecord
+	81,  // 9: cairn.cluster.v1.ChangeOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	81,  // 10: cairn.cluster.v1.WatchOperationResponse.operation:type_name -> cairn.meta.v1.Operation
+	82,  // 11: cairn.cluster.v1.GetPolicyResponse.stored:type_name -> cairn.meta.v1.PolicyRecord
+	82,  // 12: cairn.cluster.v1.GetPolicyResponse.effective:type_name -> cairn.meta.v1.PolicyRecord
+	82,  // 13: cairn.cluster.v1.SetPolicyRequest.policy:type_name -> cairn.meta.v1.PolicyRecord
+	82,  // 14: cairn.cluster.v1.SetPolicyResponse.policy:type_name -> cairn.meta.v1.PolicyRecord
 	24,  // 15: cairn.cluster.v1.SafeToStopResponse.findings:type_name -> cairn.cluster.v1.StopFinding
-	82,  // 16: cairn.cluster.v1.ExplainRangeResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	83,  // 16: cairn.cluster.v1.ExplainRangeResponse.explanation:type_name -> cairn.meta.v1.Explanation
 	31,  // 17: cairn.cluster.v1.CheckResponse.progress:type_name -> cairn.cluster.v1.CheckProgress
 	32,  // 18: cairn.cluster.v1.CheckResponse.finding:type_name -> cairn.cluster.v1.CheckFinding
 	33,  // 19: cairn.cluster.v1.CheckResponse.unseen:type_name -> cairn.cluster.v1.CheckUnseen
 	34,  // 20: cairn.cluster.v1.CheckResponse.summary:type_name -> cairn.cluster.v1.CheckSummary
 	2,   // 21: cairn.cluster.v1.CheckFinding.part:type_name -> cairn.cluster.v1.CheckPart
-	83,  // 22: cairn.cluster.v1.CreateKeyspaceRequest.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	84,  // 23: cairn.cluster.v1.CreateKeyspaceRequest.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	85,  // 24: cairn.cluster.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	86,  // 25: cairn.cluster.v1.CreateKeyspaceResponse.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	87,  // 26: cairn.cluster.v1.ConvertKeyspaceRequest.to:type_name -> cairn.meta.v1.Conversion
-	86,  // 27: cairn.cluster.v1.ListKeyspacesResponse.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
-	77,  // 28: cairn.cluster.v1.ListKeyspacesResponse.conversions:type_name -> cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry
+	84,  // 22: cairn.cluster.v1.CreateKeyspaceRequest.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	85,  // 23: cairn.cluster.v1.CreateKeyspaceRequest.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	86,  // 24: cairn.cluster.v1.ChangeShardResponse.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	87,  // 25: cairn.cluster.v1.CreateKeyspaceResponse.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	88,  // 26: cairn.cluster.v1.ConvertKeyspaceRequest.to:type_name -> cairn.meta.v1.Conversion
+	87,  // 27: cairn.cluster.v1.ListKeyspacesResponse.keyspaces:type_name -> cairn.meta.v1.KeyspaceRecord
+	78,  // 28: cairn.cluster.v1.ListKeyspacesResponse.conversions:type_name -> cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry
 	47,  // 29: cairn.cluster.v1.ListRangesResponse.ranges:type_name -> cairn.cluster.v1.IndexedRange
-	85,  // 30: cairn.cluster.v1.IndexedRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	85,  // 31: cairn.cluster.v1.MergeRangeResponse.merged:type_name -> cairn.meta.v1.RangeDescriptor
-	85,  // 32: cairn.cluster.v1.SplitRangeResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
-	85,  // 33: cairn.cluster.v1.SplitRangeResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
-	78,  // 34: cairn.cluster.v1.JoinRequest.node:type_name -> cairn.meta.v1.NodeRecord
-	88,  // 35: cairn.cluster.v1.JoinRequest.lineage:type_name -> cairn.meta.v1.Lineage
-	78,  // 36: cairn.cluster.v1.JoinResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
-	85,  // 37: cairn.cluster.v1.JoinResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
-	78,  // 38: cairn.cluster.v1.AnnounceRequest.node:type_name -> cairn.meta.v1.NodeRecord
-	88,  // 39: cairn.cluster.v1.AnnounceRequest.lineage:type_name -> cairn.meta.v1.Lineage
-	78,  // 40: cairn.cluster.v1.AnnounceResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
-	85,  // 41: cairn.cluster.v1.AnnounceResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
-	64,  // 42: cairn.cluster.v1.StatusResponse.nodes:type_name -> cairn.cluster.v1.NodeEntry
-	66,  // 43: cairn.cluster.v1.StatusResponse.ranges:type_name -> cairn.cluster.v1.RangeEntry
-	89,  // 44: cairn.cluster.v1.StatusResponse.shard_groups:type_name -> cairn.cluster.v1.ShardGroupStatus
-	78,  // 45: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
-	3,   // 46: cairn.cluster.v1.NodeEntry.security:type_name -> cairn.cluster.v1.Security
-	65,  // 47: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
-	90,  // 48: cairn.cluster.v1.NodeEntry.report:type_name -> cairn.meta.v1.NodeReport
-	85,  // 49: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	68,  // 50: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
-	67,  // 51: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
-	91,  // 52: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
-	92,  // 53: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
-	93,  // 54: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
-	78,  // 55: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
-	72,  // 56: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
-	71,  // 57: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
-	65,  // 58: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
-	94,  // 59: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
-	95,  // 60: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
-	3,   // 61: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
-	96,  // 62: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
-	97,  // 63: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
-	90,  // 64: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
-	85,  // 65: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	73,  // 66: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
-	67,  // 67: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
-	85,  // 68: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
-	75,  // 69: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
-	4,   // 70: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
-	85,  // 71: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
-	87,  // 72: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry.value:type_name -> cairn.meta.v1.Conversion
-	52,  // 73: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
-	54,  // 74: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
-	56,  // 75: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
-	58,  // 76: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
-	60,  // 77: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
-	62,  // 78: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
-	69,  // 79: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
-	35,  // 80: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
-	39,  // 81: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
-	41,  // 82: cairn.cluster.v1.Cluster.ConvertKeyspace:input_type -> cairn.cluster.v1.ConvertKeyspaceRequest
-	43,  // 83: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
-	45,  // 84: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
-	48,  // 85: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
-	29,  // 86: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
-	49,  // 87: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
-	36,  // 88: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
-	5,   // 89: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
-	8,   // 90: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
-	10,  // 91: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
-	12,  // 92: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
-	14,  // 93: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
-	16,  // 94: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
-	18,  // 95: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
-	20,  // 96: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
-	22,  // 97: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
-	25,  // 98: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
-	27,  // 99: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
-	92,  // 100: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
-	93,  // 101: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
-	98,  // 102: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
-	99,  // 103: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
-	100, // 104: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
-	101, // 105: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
-	102, // 106: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
-	103, // 107: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
-	104, // 108: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
-	105, // 109: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
-	106, // 110: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
-	53,  // 111: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
-	55,  // 112: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
-	57,  // 113: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
-	59,  // 114: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
-	61,  // 115: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
-	63,  // 116: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
-	70,  // 117: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
-	38,  // 118: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
-	40,  // 119: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
-	42,  // 120: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
-	44,  // 121: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
-	46,  // 122: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
-	51,  // 123: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
-	30,  // 124: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
-	50,  // 125: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
-	37,  // 126: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
-	6,   // 127: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
-	9,   // 128: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
-	11,  // 129: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
-	13,  // 130: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
-	15,  // 131: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
-	17,  // 132: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
-	19,  // 133: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
-	21,  // 134: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
-	23,  // 135: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
-	26,  // 136: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
-	28,  // 137: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
-	107, // 138: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
-	97,  // 139: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
-	108, // 140: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
-	109, // 141: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
-	110, // 142: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
-	111, // 143: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
-	112, // 144: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
-	113, // 145: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
-	114, // 146: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
-	115, // 147: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
-	116, // 148: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
-	111, // [111:149] is the sub-list for method output_type
-	73,  // [73:111] is the sub-list for method input_type
-	73,  // [73:73] is the sub-list for extension type_name
-	73,  // [73:73] is the sub-list for extension extendee
-	0,   // [0:73] is the sub-list for field type_name
+	86,  // 30: cairn.cluster.v1.IndexedRange.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	86,  // 31: cairn.cluster.v1.MergeRangeResponse.merged:type_name -> cairn.meta.v1.RangeDescriptor
+	86,  // 32: cairn.cluster.v1.SplitRangeResponse.left:type_name -> cairn.meta.v1.RangeDescriptor
+	86,  // 33: cairn.cluster.v1.SplitRangeResponse.right:type_name -> cairn.meta.v1.RangeDescriptor
+	79,  // 34: cairn.cluster.v1.JoinRequest.node:type_name -> cairn.meta.v1.NodeRecord
+	89,  // 35: cairn.cluster.v1.JoinRequest.lineage:type_name -> cairn.meta.v1.Lineage
+	79,  // 36: cairn.cluster.v1.JoinResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
+	86,  // 37: cairn.cluster.v1.JoinResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
+	79,  // 38: cairn.cluster.v1.AnnounceRequest.node:type_name -> cairn.meta.v1.NodeRecord
+	89,  // 39: cairn.cluster.v1.AnnounceRequest.lineage:type_name -> cairn.meta.v1.Lineage
+	79,  // 40: cairn.cluster.v1.AnnounceResponse.nodes:type_name -> cairn.meta.v1.NodeRecord
+	86,  // 41: cairn.cluster.v1.AnnounceResponse.root:type_name -> cairn.meta.v1.RangeDescriptor
+	65,  // 42: cairn.cluster.v1.StatusResponse.nodes:type_name -> cairn.cluster.v1.NodeEntry
+	67,  // 43: cairn.cluster.v1.StatusResponse.ranges:type_name -> cairn.cluster.v1.RangeEntry
+	90,  // 44: cairn.cluster.v1.StatusResponse.shard_groups:type_name -> cairn.cluster.v1.ShardGroupStatus
+	64,  // 45: cairn.cluster.v1.StatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
+	79,  // 46: cairn.cluster.v1.NodeEntry.node:type_name -> cairn.meta.v1.NodeRecord
+	3,   // 47: cairn.cluster.v1.NodeEntry.security:type_name -> cairn.cluster.v1.Security
+	66,  // 48: cairn.cluster.v1.NodeEntry.supports:type_name -> cairn.cluster.v1.SupportEntry
+	91,  // 49: cairn.cluster.v1.NodeEntry.report:type_name -> cairn.meta.v1.NodeReport
+	86,  // 50: cairn.cluster.v1.RangeEntry.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	69,  // 51: cairn.cluster.v1.RangeEntry.replicas:type_name -> cairn.cluster.v1.ReplicaEntry
+	68,  // 52: cairn.cluster.v1.RangeEntry.lease:type_name -> cairn.cluster.v1.Lease
+	92,  // 53: cairn.cluster.v1.ReplicaEntry.role:type_name -> cairn.meta.v1.ReplicaRole
+	93,  // 54: cairn.cluster.v1.NodeStatusRequest.shards:type_name -> cairn.cluster.v1.ListShardsRequest
+	94,  // 55: cairn.cluster.v1.NodeStatusRequest.events:type_name -> cairn.cluster.v1.ListEventsRequest
+	79,  // 56: cairn.cluster.v1.NodeStatusResponse.node:type_name -> cairn.meta.v1.NodeRecord
+	73,  // 57: cairn.cluster.v1.NodeStatusResponse.replicas:type_name -> cairn.cluster.v1.ReplicaStatus
+	72,  // 58: cairn.cluster.v1.NodeStatusResponse.store:type_name -> cairn.cluster.v1.StoreMetrics
+	66,  // 59: cairn.cluster.v1.NodeStatusResponse.supports:type_name -> cairn.cluster.v1.SupportEntry
+	95,  // 60: cairn.cluster.v1.NodeStatusResponse.agents:type_name -> cairn.cluster.v1.AgentStatus
+	96,  // 61: cairn.cluster.v1.NodeStatusResponse.shards:type_name -> cairn.cluster.v1.ShardStatus
+	3,   // 62: cairn.cluster.v1.NodeStatusResponse.security:type_name -> cairn.cluster.v1.Security
+	97,  // 63: cairn.cluster.v1.NodeStatusResponse.copying:type_name -> cairn.cluster.v1.ShardCopying
+	98,  // 64: cairn.cluster.v1.NodeStatusResponse.events:type_name -> cairn.cluster.v1.ListEventsResponse
+	91,  // 65: cairn.cluster.v1.NodeStatusResponse.report:type_name -> cairn.meta.v1.NodeReport
+	64,  // 66: cairn.cluster.v1.NodeStatusResponse.ahead:type_name -> cairn.cluster.v1.KeyspaceAhead
+	86,  // 67: cairn.cluster.v1.ReplicaStatus.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	74,  // 68: cairn.cluster.v1.ReplicaStatus.progress:type_name -> cairn.cluster.v1.Progress
+	68,  // 69: cairn.cluster.v1.ReplicaStatus.lease:type_name -> cairn.cluster.v1.Lease
+	86,  // 70: cairn.cluster.v1.Route.range:type_name -> cairn.meta.v1.RangeDescriptor
+	76,  // 71: cairn.cluster.v1.Route.nodes:type_name -> cairn.cluster.v1.NodeAddress
+	4,   // 72: cairn.cluster.v1.Failure.kind:type_name -> cairn.cluster.v1.FailureKind
+	86,  // 73: cairn.cluster.v1.Failure.ranges:type_name -> cairn.meta.v1.RangeDescriptor
+	88,  // 74: cairn.cluster.v1.ListKeyspacesResponse.ConversionsEntry.value:type_name -> cairn.meta.v1.Conversion
+	52,  // 75: cairn.cluster.v1.Cluster.Identity:input_type -> cairn.cluster.v1.IdentityRequest
+	54,  // 76: cairn.cluster.v1.Cluster.Init:input_type -> cairn.cluster.v1.InitRequest
+	56,  // 77: cairn.cluster.v1.Cluster.Join:input_type -> cairn.cluster.v1.JoinRequest
+	58,  // 78: cairn.cluster.v1.Cluster.Consent:input_type -> cairn.cluster.v1.ConsentRequest
+	60,  // 79: cairn.cluster.v1.Cluster.Announce:input_type -> cairn.cluster.v1.AnnounceRequest
+	62,  // 80: cairn.cluster.v1.Cluster.Status:input_type -> cairn.cluster.v1.StatusRequest
+	70,  // 81: cairn.cluster.v1.Cluster.NodeStatus:input_type -> cairn.cluster.v1.NodeStatusRequest
+	35,  // 82: cairn.cluster.v1.Cluster.CreateKeyspace:input_type -> cairn.cluster.v1.CreateKeyspaceRequest
+	39,  // 83: cairn.cluster.v1.Cluster.DropKeyspace:input_type -> cairn.cluster.v1.DropKeyspaceRequest
+	41,  // 84: cairn.cluster.v1.Cluster.ConvertKeyspace:input_type -> cairn.cluster.v1.ConvertKeyspaceRequest
+	43,  // 85: cairn.cluster.v1.Cluster.ListKeyspaces:input_type -> cairn.cluster.v1.ListKeyspacesRequest
+	45,  // 86: cairn.cluster.v1.Cluster.ListRanges:input_type -> cairn.cluster.v1.ListRangesRequest
+	48,  // 87: cairn.cluster.v1.Cluster.SplitRange:input_type -> cairn.cluster.v1.SplitRangeRequest
+	29,  // 88: cairn.cluster.v1.Cluster.Check:input_type -> cairn.cluster.v1.CheckRequest
+	49,  // 89: cairn.cluster.v1.Cluster.MergeRange:input_type -> cairn.cluster.v1.MergeRangeRequest
+	36,  // 90: cairn.cluster.v1.Cluster.ChangeShard:input_type -> cairn.cluster.v1.ChangeShardRequest
+	5,   // 91: cairn.cluster.v1.Cluster.ListNodes:input_type -> cairn.cluster.v1.ListNodesRequest
+	8,   // 92: cairn.cluster.v1.Cluster.ChangeNode:input_type -> cairn.cluster.v1.ChangeNodeRequest
+	10,  // 93: cairn.cluster.v1.Cluster.StartOperation:input_type -> cairn.cluster.v1.StartOperationRequest
+	12,  // 94: cairn.cluster.v1.Cluster.ListOperations:input_type -> cairn.cluster.v1.ListOperationsRequest
+	14,  // 95: cairn.cluster.v1.Cluster.ChangeOperation:input_type -> cairn.cluster.v1.ChangeOperationRequest
+	16,  // 96: cairn.cluster.v1.Cluster.WatchOperation:input_type -> cairn.cluster.v1.WatchOperationRequest
+	18,  // 97: cairn.cluster.v1.Cluster.GetPolicy:input_type -> cairn.cluster.v1.GetPolicyRequest
+	20,  // 98: cairn.cluster.v1.Cluster.SetPolicy:input_type -> cairn.cluster.v1.SetPolicyRequest
+	22,  // 99: cairn.cluster.v1.Cluster.SafeToStop:input_type -> cairn.cluster.v1.SafeToStopRequest
+	25,  // 100: cairn.cluster.v1.Cluster.ExplainRange:input_type -> cairn.cluster.v1.ExplainRangeRequest
+	27,  // 101: cairn.cluster.v1.Cluster.TransferRange:input_type -> cairn.cluster.v1.TransferRangeRequest
+	93,  // 102: cairn.cluster.v1.Cluster.ListShards:input_type -> cairn.cluster.v1.ListShardsRequest
+	94,  // 103: cairn.cluster.v1.Cluster.ListEvents:input_type -> cairn.cluster.v1.ListEventsRequest
+	99,  // 104: cairn.cluster.v1.Cluster.SetConfig:input_type -> cairn.cluster.v1.SetConfigRequest
+	100, // 105: cairn.cluster.v1.Cluster.GetConfig:input_type -> cairn.cluster.v1.GetConfigRequest
+	101, // 106: cairn.cluster.v1.Cluster.ListConfigs:input_type -> cairn.cluster.v1.ListConfigsRequest
+	102, // 107: cairn.cluster.v1.Cluster.DeleteConfig:input_type -> cairn.cluster.v1.DeleteConfigRequest
+	103, // 108: cairn.cluster.v1.Cluster.WatchConfig:input_type -> cairn.cluster.v1.WatchConfigRequest
+	104, // 109: cairn.cluster.v1.Cluster.GetClusterVersion:input_type -> cairn.cluster.v1.GetClusterVersionRequest
+	105, // 110: cairn.cluster.v1.Cluster.FinalizeUpgrade:input_type -> cairn.cluster.v1.FinalizeUpgradeRequest
+	106, // 111: cairn.cluster.v1.Cluster.WhatIf:input_type -> cairn.cluster.v1.WhatIfRequest
+	107, // 112: cairn.cluster.v1.Cluster.Bundle:input_type -> cairn.cluster.v1.BundleRequest
+	53,  // 113: cairn.cluster.v1.Cluster.Identity:output_type -> cairn.cluster.v1.IdentityResponse
+	55,  // 114: cairn.cluster.v1.Cluster.Init:output_type -> cairn.cluster.v1.InitResponse
+	57,  // 115: cairn.cluster.v1.Cluster.Join:output_type -> cairn.cluster.v1.JoinResponse
+	59,  // 116: cairn.cluster.v1.Cluster.Consent:output_type -> cairn.cluster.v1.ConsentResponse
+	61,  // 117: cairn.cluster.v1.Cluster.Announce:output_type -> cairn.cluster.v1.AnnounceResponse
+	63,  // 118: cairn.cluster.v1.Cluster.Status:output_type -> cairn.cluster.v1.StatusResponse
+	71,  // 119: cairn.cluster.v1.Cluster.NodeStatus:output_type -> cairn.cluster.v1.NodeStatusResponse
+	38,  // 120: cairn.cluster.v1.Cluster.CreateKeyspace:output_type -> cairn.cluster.v1.CreateKeyspaceResponse
+	40,  // 121: cairn.cluster.v1.Cluster.DropKeyspace:output_type -> cairn.cluster.v1.DropKeyspaceResponse
+	42,  // 122: cairn.cluster.v1.Cluster.ConvertKeyspace:output_type -> cairn.cluster.v1.ConvertKeyspaceResponse
+	44,  // 123: cairn.cluster.v1.Cluster.ListKeyspaces:output_type -> cairn.cluster.v1.ListKeyspacesResponse
+	46,  // 124: cairn.cluster.v1.Cluster.ListRanges:output_type -> cairn.cluster.v1.ListRangesResponse
+	51,  // 125: cairn.cluster.v1.Cluster.SplitRange:output_type -> cairn.cluster.v1.SplitRangeResponse
+	30,  // 126: cairn.cluster.v1.Cluster.Check:output_type -> cairn.cluster.v1.CheckResponse
+	50,  // 127: cairn.cluster.v1.Cluster.MergeRange:output_type -> cairn.cluster.v1.MergeRangeResponse
+	37,  // 128: cairn.cluster.v1.Cluster.ChangeShard:output_type -> cairn.cluster.v1.ChangeShardResponse
+	6,   // 129: cairn.cluster.v1.Cluster.ListNodes:output_type -> cairn.cluster.v1.ListNodesResponse
+	9,   // 130: cairn.cluster.v1.Cluster.ChangeNode:output_type -> cairn.cluster.v1.ChangeNodeResponse
+	11,  // 131: cairn.cluster.v1.Cluster.StartOperation:output_type -> cairn.cluster.v1.StartOperationResponse
+	13,  // 132: cairn.cluster.v1.Cluster.ListOperations:output_type -> cairn.cluster.v1.ListOperationsResponse
+	15,  // 133: cairn.cluster.v1.Cluster.ChangeOperation:output_type -> cairn.cluster.v1.ChangeOperationResponse
+	17,  // 134: cairn.cluster.v1.Cluster.WatchOperation:output_type -> cairn.cluster.v1.WatchOperationResponse
+	19,  // 135: cairn.cluster.v1.Cluster.GetPolicy:output_type -> cairn.cluster.v1.GetPolicyResponse
+	21,  // 136: cairn.cluster.v1.Cluster.SetPolicy:output_type -> cairn.cluster.v1.SetPolicyResponse
+	23,  // 137: cairn.cluster.v1.Cluster.SafeToStop:output_type -> cairn.cluster.v1.SafeToStopResponse
+	26,  // 138: cairn.cluster.v1.Cluster.ExplainRange:output_type -> cairn.cluster.v1.ExplainRangeResponse
+	28,  // 139: cairn.cluster.v1.Cluster.TransferRange:output_type -> cairn.cluster.v1.TransferRangeResponse
+	108, // 140: cairn.cluster.v1.Cluster.ListShards:output_type -> cairn.cluster.v1.ListShardsResponse
+	98,  // 141: cairn.cluster.v1.Cluster.ListEvents:output_type -> cairn.cluster.v1.ListEventsResponse
+	109, // 142: cairn.cluster.v1.Cluster.SetConfig:output_type -> cairn.cluster.v1.SetConfigResponse
+	110, // 143: cairn.cluster.v1.Cluster.GetConfig:output_type -> cairn.cluster.v1.GetConfigResponse
+	111, // 144: cairn.cluster.v1.Cluster.ListConfigs:output_type -> cairn.cluster.v1.ListConfigsResponse
+	112, // 145: cairn.cluster.v1.Cluster.DeleteConfig:output_type -> cairn.cluster.v1.DeleteConfigResponse
+	113, // 146: cairn.cluster.v1.Cluster.WatchConfig:output_type -> cairn.cluster.v1.WatchConfigResponse
+	114, // 147: cairn.cluster.v1.Cluster.GetClusterVersion:output_type -> cairn.cluster.v1.GetClusterVersionResponse
+	115, // 148: cairn.cluster.v1.Cluster.FinalizeUpgrade:output_type -> cairn.cluster.v1.FinalizeUpgradeResponse
+	116, // 149: cairn.cluster.v1.Cluster.WhatIf:output_type -> cairn.cluster.v1.WhatIfResponse
+	117, // 150: cairn.cluster.v1.Cluster.Bundle:output_type -> cairn.cluster.v1.BundleResponse
+	113, // [113:151] is the sub-list for method output_type
+	75,  // [75:113] is the sub-list for method input_type
+	75,  // [75:75] is the sub-list for extension type_name
+	75,  // [75:75] is the sub-list for extension extendee
+	0,   // [0:75] is the sub-list for field type_name
 }
 
 func init() { file_api_clusterpb_cluster_proto_init() }
@@ -5677,7 +5802,7 @@ func file_api_clusterpb_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_clusterpb_cluster_proto_rawDesc), len(file_api_clusterpb_cluster_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   73,
+			NumMessages:   74,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -27,6 +27,94 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type ReadClockRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadClockRequest) Reset() {
+	*x = ReadClockRequest{}
+	mi := &file_api_nodepb_node_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadClockRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadClockRequest) ProtoMessage() {}
+
+func (x *ReadClockRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadClockRequest.ProtoReflect.Descriptor instead.
+func (*ReadClockRequest) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{0}
+}
+
+type ReadClockResponse struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	UnixMicros       int64                  `protobuf:"varint,1,opt,name=unix_micros,json=unixMicros,proto3" json:"unix_micros,omitempty"`                     // the clock of the machine
+	AgreedUnixMicros int64                  `protobuf:"varint,2,opt,name=agreed_unix_micros,json=agreedUnixMicros,proto3" json:"agreed_unix_micros,omitempty"` // the time of the last majority of clocks that the node knows of; 0: none
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *ReadClockResponse) Reset() {
+	*x = ReadClockResponse{}
+	mi := &file_api_nodepb_node_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadClockResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadClockResponse) ProtoMessage() {}
+
+func (x *ReadClockResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_api_nodepb_node_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadClockResponse.ProtoReflect.Descriptor instead.
+func (*ReadClockResponse) Descriptor() ([]byte, []int) {
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ReadClockResponse) GetUnixMicros() int64 {
+	if x != nil {
+		return x.UnixMicros
+	}
+	return 0
+}
+
+func (x *ReadClockResponse) GetAgreedUnixMicros() int64 {
+	if x != nil {
+		return x.AgreedUnixMicros
+	}
+	return 0
+}
+
 type CreateReplicasRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Keyspace      *metapb.KeyspaceRecord `protobuf:"bytes,1,opt,name=keyspace,proto3" json:"keyspace,omitempty"`
@@ -37,7 +125,7 @@ type CreateReplicasRequest struct {
 
 func (x *CreateReplicasRequest) Reset() {
 	*x = CreateReplicasRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[0]
+	mi := &file_api_nodepb_node_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -49,7 +137,7 @@ func (x *CreateReplicasRequest) String() string {
 func (*CreateReplicasRequest) ProtoMessage() {}
 
 func (x *CreateReplicasRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[0]
+	mi := &file_api_nodepb_node_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -62,7 +150,7 @@ func (x *CreateReplicasRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateReplicasRequest.ProtoReflect.Descriptor instead.
 func (*CreateReplicasRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{0}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *CreateReplicasRequest) GetKeyspace() *metapb.KeyspaceRecord {
@@ -87,7 +175,7 @@ type CreateReplicasResponse struct {
 
 func (x *CreateReplicasResponse) Reset() {
 	*x = CreateReplicasResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[1]
+	mi := &file_api_nodepb_node_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -99,7 +187,7 @@ func (x *CreateReplicasResponse) String() string {
 func (*CreateReplicasResponse) ProtoMessage() {}
 
 func (x *CreateReplicasResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[1]
+	mi := &file_api_nodepb_node_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -112,7 +200,7 @@ func (x *CreateReplicasResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateReplicasResponse.ProtoReflect.Descriptor instead.
 func (*CreateReplicasResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{1}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{3}
 }
 
 type RemoveReplicaRequest struct {
@@ -124,7 +212,7 @@ type RemoveReplicaRequest struct {
 
 func (x *RemoveReplicaRequest) Reset() {
 	*x = RemoveReplicaRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[2]
+	mi := &file_api_nodepb_node_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -136,7 +224,7 @@ func (x *RemoveReplicaRequest) String() string {
 func (*RemoveReplicaRequest) ProtoMessage() {}
 
 func (x *RemoveReplicaRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[2]
+	mi := &file_api_nodepb_node_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -149,7 +237,7 @@ func (x *RemoveReplicaRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveReplicaRequest.ProtoReflect.Descriptor instead.
 func (*RemoveReplicaRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{2}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RemoveReplicaRequest) GetDescriptor_() *metapb.RangeDescriptor {
@@ -167,7 +255,7 @@ type RemoveReplicaResponse struct {
 
 func (x *RemoveReplicaResponse) Reset() {
 	*x = RemoveReplicaResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[3]
+	mi := &file_api_nodepb_node_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -179,7 +267,7 @@ func (x *RemoveReplicaResponse) String() string {
 func (*RemoveReplicaResponse) ProtoMessage() {}
 
 func (x *RemoveReplicaResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[3]
+	mi := &file_api_nodepb_node_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -192,7 +280,7 @@ func (x *RemoveReplicaResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveReplicaResponse.ProtoReflect.Descriptor instead.
 func (*RemoveReplicaResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{3}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{5}
 }
 
 type PurgeKeyspacesRequest struct {
@@ -204,7 +292,7 @@ type PurgeKeyspacesRequest struct {
 
 func (x *PurgeKeyspacesRequest) Reset() {
 	*x = PurgeKeyspacesRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[4]
+	mi := &file_api_nodepb_node_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -216,7 +304,7 @@ func (x *PurgeKeyspacesRequest) String() string {
 func (*PurgeKeyspacesRequest) ProtoMessage() {}
 
 func (x *PurgeKeyspacesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[4]
+	mi := &file_api_nodepb_node_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -229,7 +317,7 @@ func (x *PurgeKeyspacesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeKeyspacesRequest.ProtoReflect.Descriptor instead.
 func (*PurgeKeyspacesRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{4}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PurgeKeyspacesRequest) GetKeyspaceIds() []uint64 {
@@ -248,7 +336,7 @@ type PurgeKeyspacesResponse struct {
 
 func (x *PurgeKeyspacesResponse) Reset() {
 	*x = PurgeKeyspacesResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[5]
+	mi := &file_api_nodepb_node_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -260,7 +348,7 @@ func (x *PurgeKeyspacesResponse) String() string {
 func (*PurgeKeyspacesResponse) ProtoMessage() {}
 
 func (x *PurgeKeyspacesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[5]
+	mi := &file_api_nodepb_node_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -273,7 +361,7 @@ func (x *PurgeKeyspacesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PurgeKeyspacesResponse.ProtoReflect.Descriptor instead.
 func (*PurgeKeyspacesResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{5}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PurgeKeyspacesResponse) GetHeld() []uint64 {
@@ -293,7 +381,7 @@ type AwaitGenerationRequest struct {
 
 func (x *AwaitGenerationRequest) Reset() {
 	*x = AwaitGenerationRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[6]
+	mi := &file_api_nodepb_node_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -305,7 +393,7 @@ func (x *AwaitGenerationRequest) String() string {
 func (*AwaitGenerationRequest) ProtoMessage() {}
 
 func (x *AwaitGenerationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[6]
+	mi := &file_api_nodepb_node_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -318,7 +406,7 @@ func (x *AwaitGenerationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitGenerationRequest.ProtoReflect.Descriptor instead.
 func (*AwaitGenerationRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{6}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *AwaitGenerationRequest) GetRangeId() uint64 {
@@ -343,7 +431,7 @@ type AwaitGenerationResponse struct {
 
 func (x *AwaitGenerationResponse) Reset() {
 	*x = AwaitGenerationResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[7]
+	mi := &file_api_nodepb_node_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -355,7 +443,7 @@ func (x *AwaitGenerationResponse) String() string {
 func (*AwaitGenerationResponse) ProtoMessage() {}
 
 func (x *AwaitGenerationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[7]
+	mi := &file_api_nodepb_node_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -368,7 +456,7 @@ func (x *AwaitGenerationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitGenerationResponse.ProtoReflect.Descriptor instead.
 func (*AwaitGenerationResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{7}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{9}
 }
 
 type AlignRequest struct {
@@ -381,7 +469,7 @@ type AlignRequest struct {
 
 func (x *AlignRequest) Reset() {
 	*x = AlignRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[8]
+	mi := &file_api_nodepb_node_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -393,7 +481,7 @@ func (x *AlignRequest) String() string {
 func (*AlignRequest) ProtoMessage() {}
 
 func (x *AlignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[8]
+	mi := &file_api_nodepb_node_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -406,7 +494,7 @@ func (x *AlignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlignRequest.ProtoReflect.Descriptor instead.
 func (*AlignRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{8}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *AlignRequest) GetRangeId() uint64 {
@@ -431,7 +519,7 @@ type AlignResponse struct {
 
 func (x *AlignResponse) Reset() {
 	*x = AlignResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[9]
+	mi := &file_api_nodepb_node_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -443,7 +531,7 @@ func (x *AlignResponse) String() string {
 func (*AlignResponse) ProtoMessage() {}
 
 func (x *AlignResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[9]
+	mi := &file_api_nodepb_node_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -456,7 +544,7 @@ func (x *AlignResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AlignResponse.ProtoReflect.Descriptor instead.
 func (*AlignResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{9}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{11}
 }
 
 type AssignRequest struct {
@@ -469,7 +557,7 @@ type AssignRequest struct {
 
 func (x *AssignRequest) Reset() {
 	*x = AssignRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[10]
+	mi := &file_api_nodepb_node_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -481,7 +569,7 @@ func (x *AssignRequest) String() string {
 func (*AssignRequest) ProtoMessage() {}
 
 func (x *AssignRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[10]
+	mi := &file_api_nodepb_node_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -494,7 +582,7 @@ func (x *AssignRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AssignRequest.ProtoReflect.Descriptor instead.
 func (*AssignRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{10}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *AssignRequest) GetRangeId() uint64 {
@@ -522,7 +610,7 @@ type ExplainRequest struct {
 
 func (x *ExplainRequest) Reset() {
 	*x = ExplainRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[11]
+	mi := &file_api_nodepb_node_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -534,7 +622,7 @@ func (x *ExplainRequest) String() string {
 func (*ExplainRequest) ProtoMessage() {}
 
 func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[11]
+	mi := &file_api_nodepb_node_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -547,7 +635,7 @@ func (x *ExplainRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainRequest.ProtoReflect.Descriptor instead.
 func (*ExplainRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{11}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ExplainRequest) GetIndexRangeId() uint64 {
@@ -580,7 +668,7 @@ type ExplainResponse struct {
 
 func (x *ExplainResponse) Reset() {
 	*x = ExplainResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[12]
+	mi := &file_api_nodepb_node_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -592,7 +680,7 @@ func (x *ExplainResponse) String() string {
 func (*ExplainResponse) ProtoMessage() {}
 
 func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[12]
+	mi := &file_api_nodepb_node_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -605,7 +693,7 @@ func (x *ExplainResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExplainResponse.ProtoReflect.Descriptor instead.
 func (*ExplainResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{12}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ExplainResponse) GetExplanation() *metapb.Explanation {
@@ -626,7 +714,7 @@ type FenceRequest struct {
 
 func (x *FenceRequest) Reset() {
 	*x = FenceRequest{}
-	mi := &file_api_nodepb_node_proto_msgTypes[13]
+	mi := &file_api_nodepb_node_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -638,7 +726,7 @@ func (x *FenceRequest) String() string {
 func (*FenceRequest) ProtoMessage() {}
 
 func (x *FenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[13]
+	mi := &file_api_nodepb_node_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -651,7 +739,7 @@ func (x *FenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceRequest.ProtoReflect.Descriptor instead.
 func (*FenceRequest) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{13}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *FenceRequest) GetRangeId() uint64 {
@@ -687,7 +775,7 @@ type FenceResponse struct {
 
 func (x *FenceResponse) Reset() {
 	*x = FenceResponse{}
-	mi := &file_api_nodepb_node_proto_msgTypes[14]
+	mi := &file_api_nodepb_node_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -699,7 +787,7 @@ func (x *FenceResponse) String() string {
 func (*FenceResponse) ProtoMessage() {}
 
 func (x *FenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_nodepb_node_proto_msgTypes[14]
+	mi := &file_api_nodepb_node_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -712,7 +800,7 @@ func (x *FenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FenceResponse.ProtoReflect.Descriptor instead.
 func (*FenceResponse) Descriptor() ([]byte, []int) {
-	return file_api_nodepb_node_proto_rawDescGZIP(), []int{14}
+	return file_api_nodepb_node_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *FenceResponse) GetPosition() *metapb.ShardPosition {
@@ -747,7 +835,12 @@ var File_api_nodepb_node_proto protoreflect.FileDescriptor
 
 const file_api_nodepb_node_proto_rawDesc = "" +
 	"\n" +
-	"\x15api/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x1bapi/archivepb/archive.proto\x1a\x15api/metapb/meta.proto\x1a\x17api/rangepb/range.proto\"s\n" +
+	"\x15api/nodepb/node.proto\x12\rcairn.node.v1\x1a\x1dapi/accesspb/permission.proto\x1a\x1bapi/archivepb/archive.proto\x1a\x15api/metapb/meta.proto\x1a\x17api/rangepb/range.proto\"\x12\n" +
+	"\x10ReadClockRequest\"b\n" +
+	"\x11ReadClockResponse\x12\x1f\n" +
+	"\vunix_micros\x18\x01 \x01(\x03R\n" +
+	"unixMicros\x12,\n" +
+	"\x12agreed_unix_micros\x18\x02 \x01(\x03R\x10agreedUnixMicros\"s\n" +
 	"\x15CreateReplicasRequest\x129\n" +
 	"\bkeyspace\x18\x01 \x01(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\bkeyspace\x12\x1f\n" +
 	"\vfirst_shard\x18\x02 \x01(\rR\n" +
@@ -794,9 +887,10 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
 	"\ahistory\x18\x03 \x01(\x04R\ahistory\x122\n" +
-	"\x05heard\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard2c\n" +
+	"\x05heard\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard2\xba\x01\n" +
 	"\n" +
 	"Membership\x12U\n" +
+	"\tReadClock\x12\x1f.cairn.node.v1.ReadClockRequest\x1a .cairn.node.v1.ReadClockResponse\"\x05\u0083\x1c\x01\b\x12U\n" +
 	"\tHeartbeat\x12\x1f.cairn.meta.v1.HeartbeatRequest\x1a .cairn.meta.v1.HeartbeatResponse\"\x05\u0083\x1c\x01\b2\x8a\x05\n" +
 	"\x06Ranges\x12d\n" +
 	"\x0eCreateReplicas\x12$.cairn.node.v1.CreateReplicasRequest\x1a%.cairn.node.v1.CreateReplicasResponse\"\x05\u0083\x1c\x01\b\x12a\n" +
@@ -829,81 +923,85 @@ func file_api_nodepb_node_proto_rawDescGZIP() []byte {
 	return file_api_nodepb_node_proto_rawDescData
 }
 
-var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_api_nodepb_node_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_api_nodepb_node_proto_goTypes = []any{
-	(*CreateReplicasRequest)(nil),       // 0: cairn.node.v1.CreateReplicasRequest
-	(*CreateReplicasResponse)(nil),      // 1: cairn.node.v1.CreateReplicasResponse
-	(*RemoveReplicaRequest)(nil),        // 2: cairn.node.v1.RemoveReplicaRequest
-	(*RemoveReplicaResponse)(nil),       // 3: cairn.node.v1.RemoveReplicaResponse
-	(*PurgeKeyspacesRequest)(nil),       // 4: cairn.node.v1.PurgeKeyspacesRequest
-	(*PurgeKeyspacesResponse)(nil),      // 5: cairn.node.v1.PurgeKeyspacesResponse
-	(*AwaitGenerationRequest)(nil),      // 6: cairn.node.v1.AwaitGenerationRequest
-	(*AwaitGenerationResponse)(nil),     // 7: cairn.node.v1.AwaitGenerationResponse
-	(*AlignRequest)(nil),                // 8: cairn.node.v1.AlignRequest
-	(*AlignResponse)(nil),               // 9: cairn.node.v1.AlignResponse
-	(*AssignRequest)(nil),               // 10: cairn.node.v1.AssignRequest
-	(*ExplainRequest)(nil),              // 11: cairn.node.v1.ExplainRequest
-	(*ExplainResponse)(nil),             // 12: cairn.node.v1.ExplainResponse
-	(*FenceRequest)(nil),                // 13: cairn.node.v1.FenceRequest
-	(*FenceResponse)(nil),               // 14: cairn.node.v1.FenceResponse
-	(*metapb.KeyspaceRecord)(nil),       // 15: cairn.meta.v1.KeyspaceRecord
-	(*metapb.RangeDescriptor)(nil),      // 16: cairn.meta.v1.RangeDescriptor
-	(*rangepb.Assignment)(nil),          // 17: cairn.range.v1.Assignment
-	(*metapb.Explanation)(nil),          // 18: cairn.meta.v1.Explanation
-	(*metapb.ShardPosition)(nil),        // 19: cairn.meta.v1.ShardPosition
-	(*metapb.HeartbeatRequest)(nil),     // 20: cairn.meta.v1.HeartbeatRequest
-	(*rangepb.ReportRequest)(nil),       // 21: cairn.range.v1.ReportRequest
-	(*rangepb.ReserveRequest)(nil),      // 22: cairn.range.v1.ReserveRequest
-	(*rangepb.QueryLeasesRequest)(nil),  // 23: cairn.range.v1.QueryLeasesRequest
-	(*rangepb.ChecksumRequest)(nil),     // 24: cairn.range.v1.ChecksumRequest
-	(*archivepb.ExportRequest)(nil),     // 25: cairn.archive.v1.ExportRequest
-	(*metapb.HeartbeatResponse)(nil),    // 26: cairn.meta.v1.HeartbeatResponse
-	(*rangepb.AssignResponse)(nil),      // 27: cairn.range.v1.AssignResponse
-	(*rangepb.ReportResponse)(nil),      // 28: cairn.range.v1.ReportResponse
-	(*rangepb.ReserveResponse)(nil),     // 29: cairn.range.v1.ReserveResponse
-	(*rangepb.QueryLeasesResponse)(nil), // 30: cairn.range.v1.QueryLeasesResponse
-	(*rangepb.ChecksumResponse)(nil),    // 31: cairn.range.v1.ChecksumResponse
-	(*archivepb.ExportResponse)(nil),    // 32: cairn.archive.v1.ExportResponse
+	(*ReadClockRequest)(nil),            // 0: cairn.node.v1.ReadClockRequest
+	(*ReadClockResponse)(nil),           // 1: cairn.node.v1.ReadClockResponse
+	(*CreateReplicasRequest)(nil),       // 2: cairn.node.v1.CreateReplicasRequest
+	(*CreateReplicasResponse)(nil),      // 3: cairn.node.v1.CreateReplicasResponse
+	(*RemoveReplicaRequest)(nil),        // 4: cairn.node.v1.RemoveReplicaRequest
+	(*RemoveReplicaResponse)(nil),       // 5: cairn.node.v1.RemoveReplicaResponse
+	(*PurgeKeyspacesRequest)(nil),       // 6: cairn.node.v1.PurgeKeyspacesRequest
+	(*PurgeKeyspacesResponse)(nil),      // 7: cairn.node.v1.PurgeKeyspacesResponse
+	(*AwaitGenerationRequest)(nil),      // 8: cairn.node.v1.AwaitGenerationRequest
+	(*AwaitGenerationResponse)(nil),     // 9: cairn.node.v1.AwaitGenerationResponse
+	(*AlignRequest)(nil),                // 10: cairn.node.v1.AlignRequest
+	(*AlignResponse)(nil),               // 11: cairn.node.v1.AlignResponse
+	(*AssignRequest)(nil),               // 12: cairn.node.v1.AssignRequest
+	(*ExplainRequest)(nil),              // 13: cairn.node.v1.ExplainRequest
+	(*ExplainResponse)(nil),             // 14: cairn.node.v1.ExplainResponse
+	(*FenceRequest)(nil),                // 15: cairn.node.v1.FenceRequest
+	(*FenceResponse)(nil),               // 16: cairn.node.v1.FenceResponse
+	(*metapb.KeyspaceRecord)(nil),       // 17: cairn.meta.v1.KeyspaceRecord
+	(*metapb.RangeDescriptor)(nil),      // 18: cairn.meta.v1.RangeDescriptor
+	(*rangepb.Assignment)(nil),          // 19: cairn.range.v1.Assignment
+	(*metapb.Explanation)(nil),          // 20: cairn.meta.v1.Explanation
+	(*metapb.ShardPosition)(nil),        // 21: cairn.meta.v1.ShardPosition
+	(*metapb.HeartbeatRequest)(nil),     // 22: cairn.meta.v1.HeartbeatRequest
+	(*rangepb.ReportRequest)(nil),       // 23: cairn.range.v1.ReportRequest
+	(*rangepb.ReserveRequest)(nil),      // 24: cairn.range.v1.ReserveRequest
+	(*rangepb.QueryLeasesRequest)(nil),  // 25: cairn.range.v1.QueryLeasesRequest
+	(*rangepb.ChecksumRequest)(nil),     // 26: cairn.range.v1.ChecksumRequest
+	(*archivepb.ExportRequest)(nil),     // 27: cairn.archive.v1.ExportRequest
+	(*metapb.HeartbeatResponse)(nil),    // 28: cairn.meta.v1.HeartbeatResponse
+	(*rangepb.AssignResponse)(nil),      // 29: cairn.range.v1.AssignResponse
+	(*rangepb.ReportResponse)(nil),      // 30: cairn.range.v1.ReportResponse
+	(*rangepb.ReserveResponse)(nil),     // 31: cairn.range.v1.ReserveResponse
+	(*rangepb.QueryLeasesResponse)(nil), // 32: cairn.range.v1.QueryLeasesResponse
+	(*rangepb.ChecksumResponse)(nil),    // 33: cairn.range.v1.ChecksumResponse
+	(*archivepb.ExportResponse)(nil),    // 34: cairn.archive.v1.ExportResponse
 }
 var file_api_nodepb_node_proto_depIdxs = []int32{
-	15, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
-	16, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	16, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
-	17, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
-	16, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
-	18, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
-	19, // 6: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
-	19, // 7: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
-	20, // 8: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
-	0,  // 9: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
-	2,  // 10: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
-	4,  // 11: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
-	6,  // 12: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
-	8,  // 13: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
-	10, // 14: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
-	21, // 15: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
-	22, // 16: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
-	11, // 17: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
-	23, // 18: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
-	24, // 19: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
-	25, // 20: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
-	13, // 21: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
-	26, // 22: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
-	1,  // 23: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
-	3,  // 24: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
-	5,  // 25: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
-	7,  // 26: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
-	9,  // 27: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
-	27, // 28: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
-	28, // 29: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
-	29, // 30: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
-	12, // 31: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
-	30, // 32: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
-	31, // 33: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
-	32, // 34: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
-	14, // 35: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
-	22, // [22:36] is the sub-list for method output_type
-	8,  // [8:22] is the sub-list for method input_type
+	17, // 0: cairn.node.v1.CreateReplicasRequest.keyspace:type_name -> cairn.meta.v1.KeyspaceRecord
+	18, // 1: cairn.node.v1.RemoveReplicaRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	18, // 2: cairn.node.v1.AlignRequest.with:type_name -> cairn.meta.v1.RangeDescriptor
+	19, // 3: cairn.node.v1.AssignRequest.assignment:type_name -> cairn.range.v1.Assignment
+	18, // 4: cairn.node.v1.ExplainRequest.descriptor:type_name -> cairn.meta.v1.RangeDescriptor
+	20, // 5: cairn.node.v1.ExplainResponse.explanation:type_name -> cairn.meta.v1.Explanation
+	21, // 6: cairn.node.v1.FenceResponse.position:type_name -> cairn.meta.v1.ShardPosition
+	21, // 7: cairn.node.v1.FenceResponse.heard:type_name -> cairn.meta.v1.ShardPosition
+	0,  // 8: cairn.node.v1.Membership.ReadClock:input_type -> cairn.node.v1.ReadClockRequest
+	22, // 9: cairn.node.v1.Membership.Heartbeat:input_type -> cairn.meta.v1.HeartbeatRequest
+	2,  // 10: cairn.node.v1.Ranges.CreateReplicas:input_type -> cairn.node.v1.CreateReplicasRequest
+	4,  // 11: cairn.node.v1.Ranges.RemoveReplica:input_type -> cairn.node.v1.RemoveReplicaRequest
+	6,  // 12: cairn.node.v1.Ranges.PurgeKeyspaces:input_type -> cairn.node.v1.PurgeKeyspacesRequest
+	8,  // 13: cairn.node.v1.Ranges.AwaitGeneration:input_type -> cairn.node.v1.AwaitGenerationRequest
+	10, // 14: cairn.node.v1.Ranges.Align:input_type -> cairn.node.v1.AlignRequest
+	12, // 15: cairn.node.v1.Ranges.Assign:input_type -> cairn.node.v1.AssignRequest
+	23, // 16: cairn.node.v1.Ranges.Report:input_type -> cairn.range.v1.ReportRequest
+	24, // 17: cairn.node.v1.Scheduler.Reserve:input_type -> cairn.range.v1.ReserveRequest
+	13, // 18: cairn.node.v1.Scheduler.Explain:input_type -> cairn.node.v1.ExplainRequest
+	25, // 19: cairn.node.v1.Leases.QueryLeases:input_type -> cairn.range.v1.QueryLeasesRequest
+	26, // 20: cairn.node.v1.Replicas.Checksum:input_type -> cairn.range.v1.ChecksumRequest
+	27, // 21: cairn.node.v1.Replicas.Export:input_type -> cairn.archive.v1.ExportRequest
+	15, // 22: cairn.node.v1.Shards.Fence:input_type -> cairn.node.v1.FenceRequest
+	1,  // 23: cairn.node.v1.Membership.ReadClock:output_type -> cairn.node.v1.ReadClockResponse
+	28, // 24: cairn.node.v1.Membership.Heartbeat:output_type -> cairn.meta.v1.HeartbeatResponse
+	3,  // 25: cairn.node.v1.Ranges.CreateReplicas:output_type -> cairn.node.v1.CreateReplicasResponse
+	5,  // 26: cairn.node.v1.Ranges.RemoveReplica:output_type -> cairn.node.v1.RemoveReplicaResponse
+	7,  // 27: cairn.node.v1.Ranges.PurgeKeyspaces:output_type -> cairn.node.v1.PurgeKeyspacesResponse
+	9,  // 28: cairn.node.v1.Ranges.AwaitGeneration:output_type -> cairn.node.v1.AwaitGenerationResponse
+	11, // 29: cairn.node.v1.Ranges.Align:output_type -> cairn.node.v1.AlignResponse
+	29, // 30: cairn.node.v1.Ranges.Assign:output_type -> cairn.range.v1.AssignResponse
+	30, // 31: cairn.node.v1.Ranges.Report:output_type -> cairn.range.v1.ReportResponse
+	31, // 32: cairn.node.v1.Scheduler.Reserve:output_type -> cairn.range.v1.ReserveResponse
+	14, // 33: cairn.node.v1.Scheduler.Explain:output_type -> cairn.node.v1.ExplainResponse
+	32, // 34: cairn.node.v1.Leases.QueryLeases:output_type -> cairn.range.v1.QueryLeasesResponse
+	33, // 35: cairn.node.v1.Replicas.Checksum:output_type -> cairn.range.v1.ChecksumResponse
+	34, // 36: cairn.node.v1.Replicas.Export:output_type -> cairn.archive.v1.ExportResponse
+	16, // 37: cairn.node.v1.Shards.Fence:output_type -> cairn.node.v1.FenceResponse
+	23, // [23:38] is the sub-list for method output_type
+	8,  // [8:23] is the sub-list for method input_type
 	8,  // [8:8] is the sub-list for extension type_name
 	8,  // [8:8] is the sub-list for extension extendee
 	0,  // [0:8] is the sub-list for field type_name
@@ -920,7 +1018,7 @@ func file_api_nodepb_node_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_nodepb_node_proto_rawDesc), len(file_api_nodepb_node_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   15,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   6,
 		},

@@ -24,6 +24,7 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
+	Membership_ReadClock_FullMethodName = "/cairn.node.v1.Membership/ReadClock"
 	Membership_Heartbeat_FullMethodName = "/cairn.node.v1.Membership/Heartbeat"
 )
 
@@ -31,8 +32,11 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Membership is served by the leader of `sys`.
+// Membership observes the nodes of the cluster.
 type MembershipClient interface {
+	// ReadClock returns the wall clock of a node.
+	ReadClock(ctx context.Context, in *ReadClockRequest, opts ...grpc.CallOption) (*ReadClockResponse, error)
+	// Heartbeat is served by the leader of `sys`.
 	Heartbeat(ctx context.Context, in *metapb.HeartbeatRequest, opts ...grpc.CallOption) (*metapb.HeartbeatResponse, error)
 }
 
@@ -42,6 +46,16 @@ type membershipClient struct {
 
 func NewMembershipClient(cc grpc.ClientConnInterface) MembershipClient {
 	return &membershipClient{cc}
+}
+
+func (c *membershipClient) ReadClock(ctx context.Context, in *ReadClockRequest, opts ...grpc.CallOption) (*ReadClockResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReadClockResponse)
+	err := c.cc.Invoke(ctx, Membership_ReadClock_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
 }
 
 func (c *membershipClient) Heartbeat(ctx context.Context, in *metapb.HeartbeatRequest, opts ...grpc.CallOption) (*metapb.HeartbeatResponse, error) {
@@ -58,8 +72,11 @@ func (c *membershipClient) Heartbeat(ctx context.Context, in *metapb.HeartbeatRe
 // All implementations must embed UnimplementedMembershipServer
 // for forward compatibility.
 //
-// Membership is served by the leader of `sys`.
+// Membership observes the nodes of the cluster.
 type MembershipServer interface {
+	// ReadClock returns the wall clock of a node.
+	ReadClock(context.Context, *ReadClockRequest) (*ReadClockResponse, error)
+	// Heartbeat is served by the leader of `sys`.
 	Heartbeat(context.Context, *metapb.HeartbeatRequest) (*metapb.HeartbeatResponse, error)
 	mustEmbedUnimplementedMembershipServer()
 }
@@ -71,6 +88,9 @@ type MembershipServer interface {
 // pointer dereference when methods are called.
 type UnimplementedMembershipServer struct{}
 
+func (UnimplementedMembershipServer) ReadClock(context.Context, *ReadClockRequest) (*ReadClockResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReadClock not implemented")
+}
 func (UnimplementedMembershipServer) Heartbeat(context.Context, *metapb.HeartbeatRequest) (*metapb.HeartbeatResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Heartbeat not implemented")
 }
@@ -93,6 +113,24 @@ func RegisterMembershipServer(s grpc.ServiceRegistrar, srv MembershipServer) {
 		t.testEmbeddedByValue()
 	}
 	s.RegisterService(&Membership_ServiceDesc, srv)
+}
+
+func _Membership_ReadClock_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReadClockRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MembershipServer).ReadClock(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Membership_ReadClock_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MembershipServer).ReadClock(ctx, req.(*ReadClockRequest))
+	}
+	return interceptor(ctx, in, info, handler)
 }
 
 func _Membership_Heartbeat_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
@@ -120,6 +158,10 @@ var Membership_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "cairn.node.v1.Membership",
 	HandlerType: (*MembershipServer)(nil),
 	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "ReadClock",
+			Handler:    _Membership_ReadClock_Handler,
+		},
 		{
 			MethodName: "Heartbeat",
 			Handler:    _Membership_Heartbeat_Handler,

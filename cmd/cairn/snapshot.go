@@ -238,7 +238,7 @@ configuration documents: create them again.`,
 	}
 	cfg := maintenance.RestoreConfig{}
 	c.Flags().StringVar(&cfg.Dir, "store", "", "`DIR` of the new store, which must be empty or not exist (required)")
-	c.Flags().Int64Var(&cfg.BumpRevision, "bump-revision", 0, "increase the revisions by `N` (in sharded and converted keyspaces: to the current time), to exceed all that clients of the old cluster have seen; requires --mark-compacted")
+	c.Flags().Int64Var(&cfg.BumpRevision, "bump-revision", 0, "increase the revisions by `N` (in sharded and converted keyspaces: at least to the current time), to exceed all that clients of the old cluster have seen; requires --mark-compacted")
 	c.Flags().BoolVar(&cfg.MarkCompacted, "mark-compacted", false, "mark all history as compacted, so that watches from older revisions fail instead of missing changes")
 	_ = c.MarkFlagRequired("store") // the flag was defined above
 	output := addOutput(c)
@@ -272,9 +272,10 @@ func warnOfRestore(w io.Writer, file string, r *maintenance.Restored) {
 	if names := r.File.Incomplete(); len(names) > 0 {
 		fmt.Fprintf(w, "warning: spans of keys are missing in %s: the node had no replica of them, so they are restored empty\n", strings.Join(names, ", "))
 	}
-	if len(r.NotBumped) > 0 {
-		fmt.Fprintf(w, "warning: --bump-revision did not raise the revision of %s: this machine's clock is behind the snapshot. "+
-			"Correct the clock, delete the new store, and restore again\n", strings.Join(r.NotBumped, ", "))
+	if len(r.Ahead) > 0 {
+		fmt.Fprintf(w, "warning: the revision of %s is ahead of this machine's clock, so it was raised only by "+
+			"--bump-revision. If the clock is behind, correct it, delete the new store, and restore again\n",
+			strings.Join(r.Ahead, ", "))
 	}
 }
 

@@ -62,7 +62,7 @@ func partialSnapshot(t *testing.T) string {
 
 func TestRestoreWarnings(t *testing.T) {
 	_, stderr, code := cairn(t, nil, "snapshot", "restore", partialSnapshot(t), "--store", filepath.Join(t.TempDir(), "store"), "--bump-revision", "1000", "--mark-compacted")
-	for _, want := range []string{"spans of keys are missing in gap, tail, none:", "did not raise the revision of gap:"} {
+	for _, want := range []string{"spans of keys are missing in gap, tail, none:", "the revision of gap is ahead"} {
 		if code != 0 || !strings.Contains(stderr, want) {
 			t.Errorf("got exit code %d and %q, want 0 and %q", code, stderr, want)
 		}

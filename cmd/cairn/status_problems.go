@@ -204,8 +204,15 @@ func (d *diagnosis) checkClocks() {
 		if wrong[id] < 0 {
 			direction = "behind"
 		}
-		d.add("set it (NTP). Leases and consistency do not depend on it; event times, certificates and compaction do",
+		d.add("set it (NTP). Until then, the node uses the time of the majority, if there is one",
 			"the clock of %s is %s %s the others", d.names.name(id), wrong[id].Abs(), direction)
+	}
+	for _, a := range d.status.Ahead {
+		lead := time.UnixMicro(a.LeadMicros).Sub(time.UnixMicro(0)).Round(time.Minute)
+		d.add("check the clocks. Requests and compaction work as before. To restore a snapshot from before the fault, "+
+			fmt.Sprintf("add %d to --bump-revision", a.LeadMicros),
+			"the revision of r%d is %s ahead of the time (ranges of keyspace %s that are ahead: %d)",
+			a.RangeId, lead, a.Keyspace, a.Ranges)
 	}
 }
 

@@ -60,6 +60,9 @@ func TestStatusNamesCause(t *testing.T) {
 		{func(d *diagnosis) { d.members.Nodes[1].Health.Slow = "disk syncs take 1s" }, "db2 is slow: disk syncs take 1s"},
 		{func(d *diagnosis) { d.status.Nodes[0].Supports[0].Promised = false }, "db2 is not heard by db1"},
 		{func(d *diagnosis) { d.status.Nodes[1].UnixMicros -= time.Hour.Microseconds() }, "the clock of db2 is 1h0m0s behind the others"},
+		{func(d *diagnosis) {
+			d.status.Ahead = []*clusterpb.KeyspaceAhead{{Keyspace: "app", Ranges: 2, RangeId: 7, LeadMicros: 36e8}}
+		}, "the revision of r7 is 1h0m0s ahead of the time (ranges of keyspace app that are ahead: 2)"},
 	} {
 		d := healthyDiagnosis()
 		c.fault(d)

@@ -30,6 +30,13 @@ groups:
         annotations:
           summary: "{{ $value }} nodes are much slower than the others."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-node-is-slow
+      - alert: CairnClockWrong
+        expr: cairn_clock_error_seconds != 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-clock-is-wrong
       - alert: CairnLogLinesDropped
         expr: increase(cairn_log_lines_dropped_total[10m]) > 0
         labels: {severity: warning}

@@ -20,6 +20,6 @@ const (
 	slowAfter  = 15 * time.Second
 	slowClear  = 30 * time.Second
 
-	// clockTolerance is the offset of a wall clock that is not worth reporting.
+	// clockTolerance is the offset of a wall clock that is neither corrected nor reported.
 	clockTolerance = 5 * time.Second
 )

@@ -11,4 +11,7 @@ const (
 	retentionMax              = 100 * 365 * 24 * time.Hour
 	retentionRevisionInterval = 5 * time.Minute
 	RetentionAtOnce           = 4
+	// aheadSlack is how far the revisions of a healthy range may be ahead of a node's clock: two clocks may each be 5 s
+	// from the majority's.
+	aheadSlack = 10 * time.Second
 )

@@ -73,6 +73,12 @@ type Range struct {
 	Revision, Compacted base.Revision
 }
 
+// Ahead reports whether a revision that should be a time is later than micros, the time since the cluster was created.
+// The range then counts its revisions one by one until the time has caught up, and they do not tell their age.
+func Ahead(rev base.Revision, micros int64) bool {
+	return int64(rev)-micros > aheadSlack.Microseconds()
+}
+
 // Decision is a compaction that is due.
 type Decision struct {
 	ID       base.RangeID
@@ -89,7 +95,7 @@ type Keeper struct {
 type rangeState struct {
 	since     base.Instant  // time of the last compaction, or of the first step
 	compacted bool          // compacted since then
-	samples   []sample      // single keyspaces: past revisions, oldest first; the first is at least a period old, if one is
+	samples   []sample      // unless revisions tell the time: past ones, oldest first; the first is at least a period old, if one is
 	due       base.Revision // the last decision; 0 if none
 	dueAt     base.Instant
 	visited   bool // seen in this step
@@ -129,6 +135,8 @@ func (k *Keeper) Step(now base.Instant, micros int64, ranges []Range) (due []Dec
 		r := &ranges[i]
 		rev := base.Revision(0)
 		switch {
+		case r.Timed && k.policy.Mode == Periodic && Ahead(r.Revision, micros):
+			rev = k.bySamples(now, r)
 		case r.Timed && k.policy.Mode == Periodic:
 			rev = k.byTime(now, micros, r)
 		case r.Timed, r.Converted && k.policy.Mode == Revision: // a number of revisions has no useful meaning here
@@ -168,6 +176,7 @@ func (k *Keeper) observe(now base.Instant, r *Range) *rangeState {
 // compact, the mark stands at the last write, which may be much older. Then the remembered time counts.
 func (k *Keeper) byTime(now base.Instant, micros int64, r *Range) base.Revision {
 	s := k.observe(now, r)
+	s.samples = nil
 	horizon := base.Revision(micros - (k.policy.Period + time.Microsecond - 1).Microseconds())
 	if horizon-r.Compacted < base.Revision(k.between().Microseconds()) || s.compacted && now.Sub(s.since) < k.between() {
 		return 0

@@ -249,3 +249,16 @@ func TestPeriodicCompactionInvariants(t *testing.T) {
 		}
 	})
 }
+
+// TestRangeAheadOfTheTimeIsCompacted: revisions that are a year ahead do not tell their age, so samples do.
+func TestRangeAheadOfTheTimeIsCompacted(t *testing.T) {
+	n := newNode(t, Policy{Mode: Periodic, Period: time.Hour})
+	first := base.Revision((365 * 24 * time.Hour).Microseconds())
+	n.r.Timed, n.r.Revision = true, first
+	for step := range 2*stepsPerPeriod + 1 {
+		want := map[int]base.Revision{stepsPerPeriod: first, 2 * stepsPerPeriod: first + stepsPerPeriod}[step]
+		if got := n.look(); got != want {
+			t.Errorf("step %d: got a compaction at %d, want %d", step, got, want)
+		}
+	}
+}

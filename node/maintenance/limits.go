@@ -24,4 +24,7 @@ const (
 	defragmentCatchUp = time.Second
 	// quotaInterval is the interval at which a store's size is checked. Writes of one interval may exceed the quota.
 	quotaInterval = 250 * time.Millisecond
+	// reportedLead is how far the revisions of a range may be ahead of the time without a report. A restore with the
+	// recommended --bump-revision adds up to 17 minutes, and such a lead ends before an operator could act.
+	reportedLead = 20 * time.Minute
 )

@@ -34,7 +34,7 @@ type RestoreConfig struct {
 	Dir  string // of the store; must not exist or be empty
 	// BumpRevision is added to the revisions at the end of the file. New revisions then differ from those that clients of the first cluster saw after
 	// the snapshot. MarkCompacted marks all earlier revisions as compacted, so that a watch from one of them fails instead of missing events. Both are as
-	// in etcdutl, except that a sharded or converted keyspace continues at the revision of the wall clock, whatever the positive BumpRevision is.
+	// in etcdutl, except that a sharded or converted keyspace continues at the revision of the wall clock if that is higher.
 	BumpRevision  int64
 	MarkCompacted bool
 	UnixMicros    func() int64 // wall clock; default: the machine's
@@ -70,7 +70,8 @@ func (c *RestoreConfig) Validate() error {
 type Restored struct {
 	ClusterID uint64
 	File      *Contents
-	NotBumped []string // keyspaces whose revision BumpRevision did not raise, because the clock is behind it
+	// Ahead lists the sharded keyspaces whose revision was ahead of the clock, so that BumpRevision alone has raised it.
+	Ahead []string
 }
 
 // Restore creates the store of a new cluster's first node. It reads the file twice, and creates nothing from a damaged one. A crash leaves no store, only a
@@ -167,7 +168,7 @@ func fill(cfg *RestoreConfig, dir string, contents *Contents) (_ *Restored, err 
 	if _, err := archive.Read(f, &archive.Visitor{Keyspace: r.keyspace, Leases: r.leases, Version: r.version, KeyspaceEnd: r.endKeyspace}); err != nil {
 		return nil, err
 	}
-	return &Restored{ClusterID: id.ClusterId, File: contents, NotBumped: r.notBumped}, r.finish()
+	return &Restored{ClusterID: id.ClusterId, File: contents, Ahead: r.ahead}, r.finish()
 }
 
 // restorer writes the contents of a file to a store.
@@ -188,7 +189,7 @@ type restorer struct {
 	lastLease int64 // lease checked last
 	ranges    []store.NewRange
 	keyspaces []*metapb.KeyspaceRecord
-	notBumped []string
+	ahead     []string
 }
 
 func (r *restorer) keyspace(k *archivepb.Keyspace) error {
@@ -313,11 +314,13 @@ func (r *restorer) endKeyspace(e *archivepb.KeyspaceEnd) error {
 	c := eval.Counters{Revision: base.Revision(r.current.Revision), Compacted: base.Revision(e.Compacted)}
 	if r.cfg.BumpRevision > 0 {
 		c.Revision += base.Revision(r.cfg.BumpRevision)
-		if r.space.Splits() || desc.Converted(d) { // based on time, which bounds the revisions of the first cluster
-			c.Revision = max(base.Revision(r.current.Revision), base.Revision(r.cfg.UnixMicros()-r.id.ClusterCreatedUnixMicros))
-		}
-		if c.Revision == base.Revision(r.current.Revision) {
-			r.notBumped = append(r.notBumped, r.current.Name)
+		if r.space.Splits() || desc.Converted(d) {
+			// The first cluster has continued with the time, or one by one if it was ahead of the time.
+			now := r.cfg.UnixMicros() - r.id.ClusterCreatedUnixMicros
+			c.Revision = max(c.Revision, base.Revision(now))
+			if r.current.Revision > now {
+				r.ahead = append(r.ahead, r.current.Name)
+			}
 		}
 	}
 	if r.cfg.MarkCompacted {

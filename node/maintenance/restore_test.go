@@ -144,12 +144,14 @@ func TestRestoreIntoEmptyDirectory(t *testing.T) {
 
 func TestRestoreBumpsRevisions(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "store")
-	for now, want := range map[int64]string{4_000_000: "[shards]", 5_001_000: "[shards]", 5_001_001: "[]"} {
-		cfg := RestoreConfig{File: writeSnapshot(t), Dir: fmt.Sprint(dir, now), BumpRevision: 1000, MarkCompacted: true, UnixMicros: func() int64 { return now }}
-		restored, err := Restore(cfg)
+	// The snapshot's revision is 5,000,000, and ahead of the first of these clocks.
+	for now, want := range map[int64]string{4_000_000: "5001000", 5_001_500: "5001000", 5_002_001: "5001001"} {
+		cfg := RestoreConfig{File: writeSnapshot(t), Dir: fmt.Sprint(dir, now), BumpRevision: 1000, MarkCompacted: true}
+		cfg.UnixMicros = func() int64 { return now }
+		_, err := Restore(cfg)
 		must(t, err)
-		if got := fmt.Sprint(restored.NotBumped); got != want {
-			t.Errorf("at %d: got %s as not bumped, want %s", now, got, want)
+		if got := describe(t, openStore(t, cfg.Dir), base.FirstFreeID); !strings.HasPrefix(got, "ks107 revision "+want) {
+			t.Errorf("at %d: got\n%s\nwant revision %s", now, got, want)
 		}
 	}
 	_, err := Restore(RestoreConfig{File: writeSnapshot(t), Dir: dir, BumpRevision: 1000, MarkCompacted: true, UnixMicros: func() int64 { return 9_001_000 }})

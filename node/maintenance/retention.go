@@ -123,17 +123,19 @@ func (r *Retention) run(h history) {
 		case <-r.ctx.Done():
 			return
 		}
-		r.compactAll(h.keeper.Step(r.cfg.Store.Now(), r.cfg.Router.SinceCreation(), r.ranges(h.includes)))
+		micros := r.cfg.Router.SinceCreation()
+		r.compactAll(h.keeper.Step(r.cfg.Store.Now(), micros, r.ranges(h.includes, micros)))
 	}
 }
 
-// ranges returns the ranges of the selected keyspaces that this node leads. It adds its other replicas of single keyspaces, whose revisions do not tell their
-// age: if only leaders remembered them, nothing would be compacted while the leader changes once per period.
-func (r *Retention) ranges(of func(base.KeyspaceID) bool) (out []retention.Range) {
+// ranges returns the ranges of the selected keyspaces that this node leads. It adds its other replicas whose
+// revisions do not tell their age: if only leaders remembered them, nothing would be compacted while the leader changes
+// once per period.
+func (r *Retention) ranges(of func(base.KeyspaceID) bool, micros int64) (out []retention.Range) {
 	for _, id := range r.cfg.Store.Ranges() {
 		st, ok := r.cfg.Store.State(id)
-		follower := st.LeaderNode != r.cfg.Node
-		if !ok || follower && !base.KeyspaceID(st.Descriptor.GetKeyspaceId()).Single() {
+		follower, known := st.LeaderNode != r.cfg.Node, base.KeyspaceID(st.Descriptor.GetKeyspaceId())
+		if !ok || follower && (!of(known) || known.Managed()) {
 			continue
 		}
 		v := r.cfg.Store.View(id)
@@ -141,7 +143,7 @@ func (r *Retention) ranges(of func(base.KeyspaceID) bool) (out []retention.Range
 			continue
 		}
 		ks := base.KeyspaceID(v.Descriptor.KeyspaceId)
-		if of(ks) && !ks.Managed() {
+		if of(ks) && !ks.Managed() && (!follower || ks.Single() || retention.Ahead(v.Counters.Revision, micros)) {
 			out = append(out, retention.Range{
 				ID: id, Follower: follower, Timed: !ks.Single(), Converted: desc.Converted(v.Descriptor),
 				Revision: v.Counters.Revision, Compacted: v.Counters.Compacted,

@@ -43,6 +43,7 @@ type JoinConfig struct {
 	// Found is called for each other node of this cluster that answers at an address. It may be nil.
 	Found func(*clusterpb.IdentityResponse)
 
+	UnixMicros         func() int64 // wall clock; nil: that of the machine
 	Dial               Dialer
 	Resolver           Resolver
 	LookupTimeout      time.Duration // limit of one name lookup
@@ -56,6 +57,9 @@ type JoinConfig struct {
 func (c *JoinConfig) EnsureDefaults() {
 	if c.Dial == nil {
 		c.Dial = Dial
+	}
+	if c.UnixMicros == nil {
+		c.UnixMicros = func() int64 { return time.Now().UnixMicro() }
 	}
 	if c.Found == nil {
 		c.Found = func(*clusterpb.IdentityResponse) {}

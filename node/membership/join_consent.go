@@ -2,6 +2,7 @@ package membership
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -37,7 +38,7 @@ func (j *Joiner) Consent(ctx context.Context, req *clusterpb.ConsentRequest) (*c
 	if err != nil {
 		return nil, err
 	}
-	return &clusterpb.ConsentResponse{Granted: reason == "", Reason: reason}, nil
+	return &clusterpb.ConsentResponse{Granted: reason == "", Reason: reason, UnixMicros: j.cfg.UnixMicros()}, nil
 }
 
 // decide grants the consent (empty reason), refuses it, or returns the former candidate that must release this node first. released is a former
@@ -132,7 +133,7 @@ func (j *Joiner) bootstrapExpected(ctx context.Context, seen *survey) (waiting s
 func (j *Joiner) notifyCandidate(ctx context.Context, held *clusterpb.ConsentRequest, waiting []*peer) {
 	for _, p := range waiting {
 		if held != nil && bytes.Equal(p.id.StoreUuid, held.CandidateStoreUuid) {
-			_ = j.askConsent(ctx, p, held) // the candidate logs its own reason
+			_, _ = j.askConsent(ctx, p, held) // the candidate logs its own reason
 		}
 	}
 }
@@ -149,11 +150,11 @@ func (j *Joiner) campaign(ctx context.Context, me *clusterpb.ConsentRequest, oth
 	if err != nil || !j.isSelf(me) {
 		return errLostCandidacy.Error(), err
 	}
-	reasons := make([]string, len(others))
+	reasons, clocks := make([]string, len(others)), make([]int64, len(others))
 	var g errgroup.Group
 	for i, p := range others {
 		g.Go(func() error {
-			reasons[i] = j.askConsent(ctx, p, me)
+			reasons[i], clocks[i] = j.askConsent(ctx, p, me)
 			return nil
 		})
 	}
@@ -164,27 +165,33 @@ func (j *Joiner) campaign(ctx context.Context, me *clusterpb.ConsentRequest, oth
 		}
 	}
 	j.hasConsents.Store(len(others) > 0)
-	return "", j.createCluster(changes)
+	// Revisions count from the creation. An origin in the past is harmless, but one in the future would stay wrong.
+	created := j.cfg.UnixMicros()
+	for _, clock := range clocks {
+		created = min(created, cmp.Or(clock, created))
+	}
+	return "", j.createCluster(changes, created)
 }
 
-// askConsent requests the consent of a node, and returns the reason if it is not granted.
-func (j *Joiner) askConsent(ctx context.Context, p *peer, me *clusterpb.ConsentRequest) (reason string) {
+// askConsent requests the consent of a node, and returns the reason if it is not granted. Otherwise it returns the
+// node's clock, or 0.
+func (j *Joiner) askConsent(ctx context.Context, p *peer, me *clusterpb.ConsentRequest) (reason string, clock int64) {
 	// Twice the limit of one call, because the node may have to ask its former candidate.
 	ctx, cancel := context.WithTimeout(ctx, 2*j.cfg.ProbeTimeout)
 	defer cancel()
 	conn, err := j.cfg.Dial(p.address)
 	if err != nil {
-		return fmt.Sprintf("%s: %v", p.address, err)
+		return fmt.Sprintf("%s: %v", p.address, err), 0
 	}
 	defer func() { _ = conn.Close() }()
 	resp, err := clusterpb.NewClusterClient(conn).Consent(ctx, me)
 	switch {
 	case err != nil:
-		return fmt.Sprintf("%s did not respond to the request for consent: %v", p.address, fromWire(err))
+		return fmt.Sprintf("%s did not respond to the request for consent: %v", p.address, fromWire(err)), 0
 	case !resp.Granted:
-		return resp.Reason
+		return resp.Reason, 0
 	}
-	return ""
+	return "", resp.UnixMicros
 }
 
 func (j *Joiner) isSelf(c *clusterpb.ConsentRequest) bool {

@@ -219,7 +219,7 @@ func (j *Joiner) adopt(resp *clusterpb.JoinResponse, via *peer) error {
 }
 
 // createCluster creates a new cluster if this node still consents to itself, and has written no consent since changes was read.
-func (j *Joiner) createCluster(changes uint64) error {
+func (j *Joiner) createCluster(changes uint64, unixMicros int64) error {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	id := proto.CloneOf(j.cfg.Store.Identity())
@@ -234,7 +234,7 @@ func (j *Joiner) createCluster(changes uint64) error {
 		return errLostCandidacy
 	}
 	id.ClusterId, id.NodeId = store.RandomID(), systable.FounderID
-	id.ClusterCreatedUnixMicros = time.Now().UnixMicro()
+	id.ClusterCreatedUnixMicros = unixMicros
 	self := j.self()
 	self.NodeId, self.State = id.NodeId, metapb.NodeState_NODE_STATE_ACTIVE
 	if err := j.cfg.Store.Found(id, self); err != nil {

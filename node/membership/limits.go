@@ -68,4 +68,11 @@ const (
 	normalWindow = time.Minute
 	// HealthStep is the interval at which the leader of `sys` evaluates heartbeats: a quarter of their interval.
 	HealthStep = 250 * time.Millisecond
+	// clockInterval separates the comparisons of clocks. A jump of the own clock needs none to be noticed. While no
+	// majority is known, the pause starts at clockRetry. clockTimeout limits the error of a reading to less than the
+	// tolerated difference. With maxClockPeers, a node outvotes three wrong clocks in a cluster of any size.
+	clockInterval = 5 * time.Second
+	clockRetry    = 50 * time.Millisecond
+	clockTimeout  = 3 * time.Second
+	maxClockPeers = 6
 )

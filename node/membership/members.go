@@ -30,10 +30,10 @@ import (
 
 // Config configures Members.
 type Config struct {
-	Address    string // advertised
-	Version    string
-	StoreDir   string       // for the size of its file system
-	UnixMicros func() int64 // wall clock
+	Address  string // advertised
+	Version  string
+	StoreDir string // for the size of its file system
+	Clock    *Clock
 	// OnServing is called when the node starts or stops serving clients, OnFinal when it never will again. Neither may block.
 	OnServing func(bool)
 	OnFinal   func(error)
@@ -72,6 +72,7 @@ type Members struct {
 	disk      *store.Disk
 	store     *store.Store
 	router    *router.Router
+	transport *transport.GRPC
 	registrar *Registrar
 	fence     *Fence
 	monitor   *Monitor
@@ -84,10 +85,11 @@ type Members struct {
 	founding   atomic.Bool // the node has announced itself, and waits in awaitSecondVoters
 	replicated bool        // awaitSecondVoters has succeeded
 
-	sysChanged chan struct{} // capacity 1; signals that the records may have changed
-	ctx        context.Context
-	cancel     context.CancelFunc
-	wg         sync.WaitGroup
+	sysChanged   chan struct{} // capacity 1; signals that the records may have changed
+	nodesChanged chan struct{} // capacity 1; signals that the registry has changed
+	ctx          context.Context
+	cancel       context.CancelFunc
+	wg           sync.WaitGroup
 }
 
 var (
@@ -98,21 +100,22 @@ var (
 )
 
 // New returns the members of the cluster that j has joined. Start runs them, and Run announces this node.
-func New(cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt *router.Router, t transport.Transport) (*Members, error) {
+func New(cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt *router.Router, t *transport.GRPC) (*Members, error) {
 	m := &Members{Registry: reg, cfg: cfg, joiner: j, disk: d, store: s, router: rt, sysChanged: make(chan struct{}, 1)}
+	m.transport, m.nodesChanged = t, make(chan struct{}, 1)
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.gauges = NewGauges(GaugesConfig{Node: d.Node(), Store: s, Engine: d.Engine, Puts: s.Writes(), StoreDir: cfg.StoreDir})
 	m.fence = NewFence(FenceConfig{Node: d.Node(), Epoch: d.Identity().Epoch, Host: m, Logger: cfg.Logger})
 	var err error
 	m.registrar, err = NewRegistrar(RegistrarConfig{
-		Cluster: rt, Identity: d.Identity, Version: cfg.Version, Dial: cfg.DialJoiner, UnixMicros: cfg.UnixMicros, Logger: cfg.Logger,
+		Cluster: rt, Identity: d.Identity, Version: cfg.Version, Dial: cfg.DialJoiner, UnixMicros: cfg.Clock.UnixMicros, Logger: cfg.Logger,
 	})
 	if err != nil {
 		return nil, err
 	}
 	m.monitor, err = NewMonitor(MonitorConfig{
 		Node: d.Node(), Incarnation: d.Incarnation(), Address: cfg.Address, Version: cfg.Version, Cluster: reportingCluster{heartbeatCluster{rt}, m}, Host: m, Now: s.Now,
-		UnixMicros: cfg.UnixMicros, Events: cfg.Events, Logger: cfg.Logger,
+		UnixMicros: cfg.Clock.UnixMicros, Events: cfg.Events, Logger: cfg.Logger,
 	})
 	if err != nil {
 		return nil, err
@@ -124,6 +127,12 @@ func New(cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt
 		return nil, err
 	}
 	reg.OnChange(m.gossip.Wake)
+	reg.OnChange(func() {
+		select {
+		case m.nodesChanged <- struct{}{}:
+		default:
+		}
+	})
 	return m, nil
 }
 
@@ -133,6 +142,7 @@ func (m *Members) CarryRollouts(r Reporter, d Driver) { m.reporter, m.driver = r
 // Start starts the background work.
 func (m *Members) Start() {
 	m.wg.Go(m.watchRecords)
+	m.wg.Go(m.watchClocks)
 	m.gossip.Start()
 	m.monitor.Start()
 }
@@ -393,6 +403,7 @@ func (m *Members) AnnounceSelf(ctx context.Context) (*metapb.NodeRecord, error) 
 		return nil, err
 	}
 	m.Learn(resp.Nodes...)
+	m.settleClock(ctx)
 	if resp.Root != nil {
 		m.router.Learn(resp.Root)
 	}

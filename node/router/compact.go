@@ -81,5 +81,28 @@ func (r *Router) mayBeBehind(ctx context.Context, ks base.KeyspaceID, refusal er
 func (r *Router) BumpRevision(ctx context.Context, ks base.KeyspaceID, key []byte, revision int64) error {
 	bump := multirange.Request{Kind: multirange.BumpRevision, Key: key, Revision: revision}
 	_, err := r.Write(ctx, ks, key, bump.Command(r.SinceCreation()+eval.RevisionLead)) // the revision of a transaction may be ahead of the clock
+	if multirange.IsFutureRevision(err) && r.reached(ctx, ks, revision) {
+		_, err = r.Write(ctx, ks, key, bump.Command(revision))
+	}
 	return err
+}
+
+// reached reports whether any range of a keyspace is known to have reached a revision. Only that tells the revision of
+// a range that is ahead of the time from one that a client has made up. It reads each range once, and changes none.
+func (r *Router) reached(ctx context.Context, ks base.KeyspaceID, revision int64) bool {
+	for key := []byte{0}; len(key) > 0; {
+		d, err := r.Descriptor(ctx, ks, key)
+		if err != nil {
+			return false
+		}
+		out := &pb.RangeResponse{}
+		if err := r.read(ctx, ks, key, &pb.RangeRequest{Key: key, CountOnly: true}, out); err != nil {
+			return false
+		}
+		if out.GetHeader().GetRevision() >= revision {
+			return true
+		}
+		key = d.End
+	}
+	return false
 }

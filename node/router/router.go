@@ -34,9 +34,11 @@ type Config struct {
 	Node base.NodeID
 	// CreatedMicros is the creation time of the cluster, the origin of the revisions of sharded keyspaces.
 	CreatedMicros int64
-	UnixMicros    func() int64    // wall clock; nil: that of the machine
-	Tracer        *tracing.Tracer // nil: forwarded requests get no spans
-	Logger        *slog.Logger
+	// UnixMicros is the wall clock that stamps commands. It may be behind, but a time that is ahead stays in the
+	// revisions. Default: the clock of the machine.
+	UnixMicros func() int64
+	Tracer     *tracing.Tracer // nil: forwarded requests get no spans
+	Logger     *slog.Logger
 }
 
 // Peers connects this node to others. transport.GRPC implements it.

@@ -75,6 +75,9 @@ func (c *services) nodeStatus(ctx context.Context, req *clusterpb.NodeStatusRequ
 	if s := req.Shards; s != nil {
 		resp.Agents, resp.Shards = c.node().Shards.Inspect(ctx, &clusterpb.ListShardsRequest{Group: s.Group, First: s.First, Limit: min(s.Limit, maxListedShards)})
 	}
+	if req.Ahead {
+		resp.Ahead = c.node().Maintenance.Ahead()
+	}
 	if req.Events != nil {
 		resp.Events = c.localEvents(req.Events)
 	}

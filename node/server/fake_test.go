@@ -278,6 +278,8 @@ func (n *fakeNode) Admit(_ context.Context, grows bool) error {
 	return nil
 }
 func (n *fakeNode) Quota() int64 { return n.quota }
+
+func (n *fakeNode) Ahead() []*clusterpb.KeyspaceAhead { return nil }
 func (n *fakeNode) Defragment(_ context.Context, ks base.KeyspaceID) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()

@@ -29,6 +29,7 @@ type Reading struct {
 	Healthy, Unhealthy   uint64 // answers of /health
 	Received, Sent       uint64 // bytes of messages from and to clients
 	LogLinesDropped      uint64
+	ClockOffset          time.Duration // of the machine's clock, while the node does not use it
 	Member               *Member
 }
 

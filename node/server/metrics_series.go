@@ -17,6 +17,8 @@ func (s *sink) node(r *Reading) {
 	s.gauge("cairn_build_info", "Always 1; the label is the version of cairn.", 1, "version", r.Version)
 	s.gauge("cairn_node_member", "1 if this node is part of a cluster.", truth(r.Member != nil))
 	s.gauge("cairn_node_serving", "1 if this node serves clients; 0 while it is joining, fenced or stopping.", truth(r.Serving))
+	s.gauge("cairn_clock_error_seconds", "How far this machine's clock is ahead of the majority's; 0 within 5 seconds.",
+		r.ClockOffset.Seconds())
 	s.counter("cairn_log_lines_dropped_total", "Lines dropped because the log was too slow.", r.LogLinesDropped)
 	s.counter("etcd_server_health_success", "Successful responses of /health.", r.Healthy)
 	s.counter("etcd_server_health_failures", "Failed responses of /health.", r.Unhealthy)

@@ -114,6 +114,7 @@ type Maintenance interface {
 	Alarm(ctx context.Context, req *pb.AlarmRequest) ([]*pb.AlarmMember, error)
 	Raised() []*pb.AlarmMember
 	Quota() int64
+	Ahead() []*clusterpb.KeyspaceAhead
 	Defragment(ctx context.Context, ks base.KeyspaceID) error
 	HashKV(ctx context.Context, ks base.KeyspaceID, revision int64) (*pb.HashKVResponse, error)
 	Check(ctx context.Context, req *clusterpb.CheckRequest, status func(context.Context) *clusterpb.StatusResponse, send func(*clusterpb.CheckResponse) error) error

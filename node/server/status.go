@@ -37,8 +37,14 @@ func (c *services) collect(ctx context.Context, ranges bool) *clusterpb.StatusRe
 	if ranges {
 		wg.Go(func() { names = c.keyspaceNames(ctx) })
 	}
-	resp := merge(c.Identity().ClusterID, c.askAll(ctx, &clusterpb.NodeStatusRequest{Ranges: ranges}))
+	resp := merge(c.Identity().ClusterID, c.askAll(ctx, &clusterpb.NodeStatusRequest{Ranges: ranges, Ahead: true}))
 	wg.Wait()
+	if !ranges && len(resp.Ahead) > 0 {
+		names = c.keyspaceNames(ctx)
+	}
+	for _, a := range resp.Ahead {
+		a.Keyspace = cmp.Or(names[a.KeyspaceId], base.KeyspaceID(a.KeyspaceId).String())
+	}
 	for _, r := range resp.Ranges {
 		r.Keyspace = cmp.Or(names[r.Descriptor_.GetKeyspaceId()], r.Descriptor_.GetShard().GetGroup(), r.Keyspace)
 	}
@@ -123,7 +129,7 @@ func merge(cluster uint64, answers []answer) *clusterpb.StatusResponse {
 		if a.err != nil {
 			e.Error = status.Convert(a.err).Message()
 		}
-		resp.Nodes = append(resp.Nodes, e)
+		resp.Nodes, resp.Ahead = append(resp.Nodes, e), mergeAhead(resp.Ahead, a.status.GetAhead())
 		for _, r := range a.status.GetReplicas() {
 			if r.Descriptor_ == nil {
 				continue // an uninitialized replica does not know its range
@@ -141,6 +147,21 @@ func merge(cluster uint64, answers []answer) *clusterpb.StatusResponse {
 			cmp.Compare(x.RangeId, y.RangeId))
 	})
 	return resp
+}
+
+// mergeAhead adds the report of one node to those of the others.
+func mergeAhead(all, report []*clusterpb.KeyspaceAhead) []*clusterpb.KeyspaceAhead {
+	for _, a := range report {
+		i := slices.IndexFunc(all, func(b *clusterpb.KeyspaceAhead) bool { return b.KeyspaceId == a.KeyspaceId })
+		if i < 0 {
+			all = append(all, a)
+			continue
+		}
+		if all[i].Ranges += a.Ranges; a.LeadMicros > all[i].LeadMicros {
+			all[i].RangeId, all[i].LeadMicros = a.RangeId, a.LeadMicros
+		}
+	}
+	return all
 }
 
 // mergeRange uses the newest descriptor, and the leader of the highest term for which a leader is known. A replica at a higher term without a leader is a

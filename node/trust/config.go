@@ -71,7 +71,7 @@ type Registry interface {
 	Record(base.NodeID) *metapb.NodeRecord
 }
 
-// Config configures Credentials. All fields are required.
+// Config configures Credentials. All fields but Earliest are required.
 type Config struct {
 	Options
 	StoreDir string
@@ -85,5 +85,7 @@ type Config struct {
 	// OnRemoved is called with this node's record if a member refuses the node because it was removed.
 	OnRemoved func(*metapb.NodeRecord)
 	Now       func() time.Time
-	Logger    *slog.Logger
+	// Earliest returns a time that has certainly been reached, by which expired records are deleted. Default: Now.
+	Earliest func() time.Time
+	Logger   *slog.Logger
 }

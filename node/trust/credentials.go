@@ -62,6 +62,9 @@ type view struct {
 
 // Open reads the credentials in the store's directory. For a new store that is to be secure, it creates the keys.
 func Open(cfg Config) (*Credentials, error) {
+	if cfg.Earliest == nil {
+		cfg.Earliest = cfg.Now
+	}
 	c := &Credentials{cfg: cfg, token: pki.NewToken(), certified: make(chan struct{}), changed: make(chan struct{}, 1), slots: newSlots()}
 	c.conns.files = openfiles.Limit()
 	c.certify = sync.OnceFunc(func() { close(c.certified) })

@@ -181,7 +181,8 @@ func (a *Authority) renew(ctx context.Context, r *trustpb.TrustRecord) error {
 
 // maintain lets a holder of the CA's key share it, and delete what has ended.
 func (a *Authority) maintain(ctx context.Context) error {
-	now, sweep := a.now(), a.now().Sub(a.swept).Abs() > sweepInterval
+	now := a.creds.cfg.Earliest()
+	sweep := now.Sub(a.swept).Abs() > sweepInterval
 	err := a.update(ctx, func(r *trustpb.TrustRecord, txn *systable.Txn) error {
 		if r.SealedKeys[uint64(a.creds.self())] == nil {
 			return errUnchanged
@@ -198,7 +199,7 @@ func (a *Authority) maintain(ctx context.Context) error {
 			r.Authorities = r.Authorities[1:]
 		}
 		maps.DeleteFunc(r.Revoked, func(_ string, expires int64) bool { return expires < now.Add(-NodeLifetime).UnixMicro() }) // a margin for wrong clocks
-		ended, err := a.endedRecords(ctx, r, sweep)
+		ended, err := a.endedRecords(ctx, r, now, sweep)
 		if err == nil && len(ended) == 0 && proto.Equal(r, before) {
 			return errUnchanged
 		}
@@ -215,9 +216,11 @@ func (a *Authority) maintain(ctx context.Context) error {
 }
 
 // endedRecords returns the keys of the tokens that have expired, and optionally those of the certificates that are no longer valid.
-func (a *Authority) endedRecords(ctx context.Context, r *trustpb.TrustRecord, certificates bool) (keys [][]byte, err error) {
+func (a *Authority) endedRecords(
+	ctx context.Context, r *trustpb.TrustRecord, now time.Time, certificates bool,
+) (keys [][]byte, err error) {
 	for _, t := range a.creds.view.Load().tokens {
-		if !isOpen(t, 0, a.now()) {
+		if !isOpen(t, 0, now) {
 			keys = append(keys, systable.TokenKey(t.Id))
 		}
 	}
@@ -226,7 +229,7 @@ func (a *Authority) endedRecords(ctx context.Context, r *trustpb.TrustRecord, ce
 	}
 	all, err := systable.Certificates(ctx, a.cluster)
 	for _, c := range all {
-		if !isValid(c, r, a.now()) {
+		if !isValid(c, r, now) {
 			keys = append(keys, systable.CertificateKey(c.Serial))
 		}
 	}

@@ -1,0 +1,39 @@
+package liveness
+
+import "testing"
+
+func TestClusterTime(t *testing.T) {
+	const right, near, ahead, behind = 1e15, 1e15 + 2e6, 2e15, 1e9
+	type clocks = []ClockOffset
+	healthy := ClockRound{Own: right, Others: clocks{right, right}}
+	for name, c := range map[string]struct {
+		rounds              []ClockRound
+		wall, now, earliest int64
+	}{
+		"no answer since the start": {[]ClockRound{{Own: ahead, Silent: 2}}, ahead, ahead, 0},
+		"a single node":             {[]ClockRound{{Own: right}}, ahead, ahead, ahead},
+		"a small difference":        {[]ClockRound{healthy}, near, near, near},
+		"a jump since the round":    {[]ClockRound{healthy}, ahead, right, right},
+		"a jump back":               {[]ClockRound{healthy}, behind, right, right},
+		"wrong from the start":      {[]ClockRound{{Own: ahead, Others: clocks{right, near}}}, ahead, near, near},
+		"two wrong ones of five": {
+			[]ClockRound{{Own: right, Others: clocks{behind, behind, right, right}}}, right, right, right},
+		"a jump on an isolated node": {[]ClockRound{healthy, {Own: ahead, Silent: 2}}, ahead, right, right},
+		"a jump of a minority that is cut off": {
+			[]ClockRound{healthy, {Own: ahead, Others: clocks{ahead}, Silent: 3}}, ahead, right, right},
+		"a jump of the majority": {
+			[]ClockRound{healthy, {Own: behind, Others: clocks{behind}, Silent: 1}}, behind, behind, behind},
+		"a tie, and the other node knows the majority": {
+			[]ClockRound{{Own: behind, Others: clocks{right}, Agreed: clocks{right}, Silent: 1}}, behind, right, right},
+		"a tie on the wrong node": {[]ClockRound{{Own: ahead, Others: clocks{right}, Silent: 1}}, ahead, ahead, right},
+		"a tie on the right node": {[]ClockRound{{Own: right, Others: clocks{ahead}, Silent: 1}}, right, right, right},
+	} {
+		var known ClusterTime
+		for _, r := range c.rounds {
+			known = known.Observe(r)
+		}
+		if now, earliest := known.Now(c.wall, 0), known.Earliest(c.wall, 0); now != c.now || earliest != c.earliest {
+			t.Errorf("%s: got Now %d and Earliest %d, want %d and %d", name, now, earliest, c.now, c.earliest)
+		}
+	}
+}

@@ -1,0 +1,35 @@
+package maintenance
+
+import (
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/raftgroup"
+)
+
+// Ahead returns the keyspaces in which this node leads ranges whose revisions are far ahead of the time.
+func (m *Maintenance) Ahead() (out []*clusterpb.KeyspaceAhead) {
+	now := m.cfg.UnixMicros() - m.cfg.Identity.ClusterCreatedUnixMicros
+	byKeyspace := map[base.KeyspaceID]*clusterpb.KeyspaceAhead{}
+	for _, id := range m.store.Ranges() {
+		st, ok := m.store.State(id)
+		ks := base.KeyspaceID(st.Descriptor.GetKeyspaceId())
+		if !ok || st.Role != raftgroup.Leader || !isClient(ks) || ks.Managed() || !desc.Splits(st.Descriptor) {
+			continue
+		}
+		v := m.store.View(id)
+		if v == nil || int64(v.Counters.Revision)-now <= reportedLead.Microseconds() {
+			continue
+		}
+		a := byKeyspace[ks]
+		if a == nil {
+			a = &clusterpb.KeyspaceAhead{KeyspaceId: uint64(ks)}
+			byKeyspace[ks], out = a, append(out, a)
+		}
+		a.Ranges++
+		if lead := int64(v.Counters.Revision) - now; lead > a.LeadMicros {
+			a.RangeId, a.LeadMicros = uint64(id), lead
+		}
+	}
+	return out
+}

@@ -1,0 +1,167 @@
+package membership
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/nodepb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/liveness"
+)
+
+// Clock is the node's wall clock, corrected by those of the other nodes. Members compares them. It is safe for
+// concurrent use.
+type Clock struct {
+	machine func() int64 // in Unix microseconds
+	now     func() base.Instant
+	known   atomic.Pointer[liveness.ClusterTime]
+	mu      sync.Mutex // held while known is replaced
+}
+
+// NewClock returns a Clock for the machine's wall clock and its monotonic one.
+func NewClock(unixMicros func() int64, now func() base.Instant) *Clock {
+	c := &Clock{machine: unixMicros, now: now}
+	c.known.Store(&liveness.ClusterTime{})
+	return c
+}
+
+// UnixMicros returns the time: see liveness.ClusterTime.Now.
+func (c *Clock) UnixMicros() int64 { return c.known.Load().Now(c.machine(), c.now()) }
+
+// EarliestMicros returns a time that has certainly been reached: see liveness.ClusterTime.Earliest.
+func (c *Clock) EarliestMicros() int64 { return c.known.Load().Earliest(c.machine(), c.now()) }
+
+// Offset returns how far the machine's clock is ahead of the majority's, or 0 if it is close enough to be used.
+func (c *Clock) Offset() time.Duration {
+	machine := c.machine()
+	return time.UnixMicro(machine).Sub(time.UnixMicro(c.known.Load().Now(machine, c.now())))
+}
+
+// Read returns the answer to another node. It has the uncorrected clock, so that a majority does not confirm itself.
+func (c *Clock) Read() *nodepb.ReadClockResponse {
+	resp := &nodepb.ReadClockResponse{UnixMicros: c.machine()}
+	if offset, ok := c.known.Load().Agreed(); ok {
+		resp.AgreedUnixMicros = offset.At(c.now())
+	}
+	return resp
+}
+
+func (c *Clock) observe(r liveness.ClockRound) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	r.Own = liveness.OffsetOf(c.machine(), c.now())
+	c.known.Store(new(c.known.Load().Observe(r)))
+}
+
+// ReadClock implements nodepb.MembershipServer.
+func (m *Members) ReadClock(context.Context, *nodepb.ReadClockRequest) (*nodepb.ReadClockResponse, error) {
+	return m.cfg.Clock.Read(), nil
+}
+
+// watchClocks compares the clocks periodically, and more often while no majority is known.
+func (m *Members) watchClocks() {
+	wrong := false
+	for retry := clockRetry; ; retry = min(2*retry, clockInterval) {
+		m.compareClocks(m.ctx, false)
+		if offset := m.cfg.Clock.Offset(); wrong != (offset != 0) {
+			wrong = !wrong
+			logClock(m.cfg.Logger, offset)
+		}
+		pause, changed := retry, m.nodesChanged
+		if _, agreed := m.cfg.Clock.known.Load().Agreed(); agreed {
+			pause, changed = clockInterval, nil
+		}
+		select {
+		case <-time.After(pause):
+		case <-changed:
+			retry = clockRetry
+		case <-m.ctx.Done():
+			return
+		}
+	}
+}
+
+func logClock(log *slog.Logger, offset time.Duration) {
+	if offset == 0 {
+		log.Info("the clock of this machine agrees with the other nodes again")
+		return
+	}
+	log.Warn("the clock of this machine is wrong: using the time of the other nodes", "ahead", offset.Round(time.Second))
+}
+
+// settleClock ends the time in which the node knows of no other clock. It is called when the cluster has a quorum, and
+// before clients are served. If no node answers even then, this node is the quorum, and must rely on its own clock.
+func (m *Members) settleClock(ctx context.Context) {
+	known := &m.cfg.Clock.known
+	if !known.Load().Known() {
+		m.compareClocks(ctx, true)
+	}
+	if !known.Load().Known() {
+		m.cfg.Clock.observe(liveness.ClockRound{})
+	}
+}
+
+// compareClocks reads the clocks of some other nodes. With untilKnown, it returns at the first result.
+func (m *Members) compareClocks(ctx context.Context, untilKnown bool) {
+	type answer struct {
+		resp *nodepb.ReadClockResponse
+		err  error
+		at   base.Instant
+	}
+	clock, peers := m.cfg.Clock, m.clockPeers()
+	answers := make(chan answer, len(peers))
+	var calls sync.WaitGroup
+	defer calls.Wait()
+	ctx, cancel := context.WithTimeout(ctx, clockTimeout)
+	defer cancel()
+	began := clock.now()
+	for _, id := range peers {
+		calls.Go(func() {
+			resp, err := nodepb.NewMembershipClient(m.transport.Conn(id)).ReadClock(ctx, &nodepb.ReadClockRequest{})
+			answers <- answer{resp, err, clock.now()}
+		})
+	}
+	round := liveness.ClockRound{Silent: len(peers)}
+	clock.observe(round)
+	for range peers {
+		if untilKnown && clock.known.Load().Known() {
+			return
+		}
+		switch a := <-answers; {
+		case a.at.Sub(began) > clockTimeout, a.err != nil && status.Code(a.err) != codes.Unimplemented:
+			continue
+		case a.err == nil: // taken as the time of its arrival, a delayed answer errs towards the past
+			round.Others = append(round.Others, liveness.OffsetOf(a.resp.UnixMicros, a.at))
+			if a.resp.AgreedUnixMicros != 0 {
+				round.Agreed = append(round.Agreed, liveness.OffsetOf(a.resp.AgreedUnixMicros, a.at))
+			}
+		}
+		round.Silent-- // a node of release 0.2 has no vote
+		clock.observe(round)
+	}
+}
+
+// clockPeers returns the members that follow this node on the ring of ids, preferring those that are up.
+func (m *Members) clockPeers() []base.NodeID {
+	var up, down []base.NodeID
+	self := m.disk.Node()
+	for _, r := range m.Nodes() {
+		switch id := base.NodeID(r.NodeId); {
+		case id == self || liveness.IsFinal(r.State):
+		case m.Down(id):
+			down = append(down, id)
+		default:
+			up = append(up, id)
+		}
+	}
+	slices.SortFunc(up, func(a, b base.NodeID) int { return cmp.Compare(a-self, b-self) }) // lower ids wrap around
+	return append(up, down...)[:min(len(up)+len(down), maxClockPeers)]
+}
