@@ -26,7 +26,7 @@ func NewDisk(seed uint64) *Disk {
 
 // Open opens the store on the disk. It must not be open already.
 func (d *Disk) Open() (*engine.Pebble, error) {
-	fs := errorfs.Wrap(d.fs, errorfs.InjectorFunc(func(op errorfs.Op) error {
+	fs := errorfs.Wrap(linkFS{d.fs, &d.mu}, errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if op.Kind.ReadOrWrite() == errorfs.OpIsWrite {
 			d.mu.Lock()
 			before := d.before
@@ -53,4 +53,17 @@ func (d *Disk) Crash(percent int) *Disk {
 	defer d.mu.Unlock()
 	fs := d.fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: percent, RNG: d.rng})
 	return &Disk{fs: fs, rng: rand.New(rand.NewPCG(d.rng.Uint64(), 1))}
+}
+
+// linkFS keeps links and crashes apart. MemFS.Link takes a read lock twice, and deadlocks if a crash comes in between.
+type linkFS struct {
+	vfs.FS
+	mu *sync.Mutex
+}
+
+// Link implements vfs.FS.
+func (l linkFS) Link(oldname, newname string) error {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.FS.Link(oldname, newname)
 }
