@@ -143,7 +143,7 @@ func TestKeyspaceAheadOfTheTime(t *testing.T) {
 	check(t, err)
 	n.faults.wall.set(-year, 0, false)
 	got := ahead()
-	if len(got) != 1 || got[0].Keyspace != "sharded" || got[0].Ranges != 1 || got[0].LeadMicros < (year/2).Microseconds() {
+	if len(got) != 1 || got[0].Keyspace != "sharded" || got[0].Ranges != 1 || got[0].LeadMicros < 3e13 {
 		t.Errorf("ahead: got %v, want one range of sharded, by a year", got)
 	}
 	_, err = kv.Range(ctx, &pb.RangeRequest{Key: []byte("z"), Revision: written.Header.Revision + 1})

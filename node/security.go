@@ -50,8 +50,8 @@ func (n *Node) openCredentials() (err error) {
 	host, _, _ := net.SplitHostPort(cfg.Advertise) // validated
 	n.creds, err = trust.Open(trust.Config{
 		Options: cfg.Security, StoreDir: cfg.StoreDir, Host: host, Exposed: cfg.exposed(), New: isNew, Identity: n.disk.Identity, Registry: n.registry,
-		OnRemoved: n.onRemoved, Now: func() time.Time { return time.UnixMicro(n.clock.UnixMicros()) }, Logger: cfg.Logger,
-		Earliest: func() time.Time { return time.UnixMicro(n.clock.EarliestMicros()) },
+		OnRemoved: n.onRemoved, Now: func() time.Time { return time.UnixMicro(n.clock.UnixMicros()) },
+		Earliest: func() time.Time { return time.UnixMicro(n.clock.EarliestMicros()) }, Logger: cfg.Logger,
 	})
 	if err != nil {
 		return err

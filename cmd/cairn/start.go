@@ -83,8 +83,8 @@ Exit codes:
   0   stopped by a signal
   1   failed; a restart may help
   2   invalid flags
-  10  failed, and a restart does not help until you fix the reported problem: the disk is full, the store is corrupt, was deleted or
-      was written by a newer version, or the cluster removed or rejected the node
+  10  failed, and a restart does not help until you fix the reported problem: the disk is full, the store is corrupt,
+      was deleted or was written by a newer version, or the cluster removed or rejected the node
   75  with --supervised: stopped for cairn restart
 
 With systemd, set Type=notify, Restart=on-failure and RestartPreventExitStatus=10, and with --binaries also NotifyAccess=all. The node
@@ -199,7 +199,7 @@ func (f *startFlags) register(c *cobra.Command) {
 	_ = fs.MarkHidden("grpc-go")
 }
 
-// withExitCode adds exitPermanent to errors that a restart of the node cannot fix, and the next step if the store is lost.
+// withExitCode adds exitPermanent to errors that a restart cannot fix, and the next step if the store is lost.
 func withExitCode(err error) error {
 	const replace = "if the other nodes have a quorum, move the store directory away and start this node once with " +
 		"--replace-lost; if not, see cairn recover --help, or restore a snapshot"

@@ -32,8 +32,8 @@ func isNewerFormat(err error) bool {
 	return err != nil && strings.Contains(err.Error(), "unknown format major version")
 }
 
-// markDamage converts an error of pebble.Open to a *base.Corruption if its cause is the content of the directory. Pebble
-// marks only some of these errors. An error of the operating system may pass, unless it reports a missing file.
+// markDamage converts an error of pebble.Open to a *base.Corruption if its cause is the content of the directory.
+// Pebble marks only some of these. An error of the operating system may be transient, unless it reports a missing file.
 func markDamage(dir string, err error) error {
 	_, system := errors.AsType[syscall.Errno](err)
 	if err == nil || system && !isAbsent(err) || isNewerFormat(err) || errors.Is(err, pebble.ErrDBDoesNotExist) {

@@ -124,7 +124,8 @@ func checkManifest(path string, synced syncedState) error {
 	sum := crc32.NewIEEE()
 	n, err := io.Copy(sum, io.LimitReader(f, synced.Length))
 	if err == nil && (n != synced.Length || sum.Sum32() != synced.CRC) {
-		return &base.Corruption{Where: path, Cause: fmt.Errorf("its first %d bytes are damaged or missing", synced.Length)}
+		cause := fmt.Errorf("damage within its first %d bytes, which were synced", synced.Length)
+		return &base.Corruption{Where: path, Cause: cause}
 	}
 	return err
 }

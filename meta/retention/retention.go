@@ -95,7 +95,7 @@ type Keeper struct {
 type rangeState struct {
 	since     base.Instant  // time of the last compaction, or of the first step
 	compacted bool          // compacted since then
-	samples   []sample      // unless revisions tell the time: past ones, oldest first; the first is at least a period old, if one is
+	samples   []sample      // of bySamples, oldest first; the first is at least a period old, if one is
 	due       base.Revision // the last decision; 0 if none
 	dueAt     base.Instant
 	visited   bool // seen in this step

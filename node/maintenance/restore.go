@@ -34,7 +34,7 @@ type RestoreConfig struct {
 	Dir  string // of the store; must not exist or be empty
 	// BumpRevision is added to the revisions at the end of the file. New revisions then differ from those that clients of the first cluster saw after
 	// the snapshot. MarkCompacted marks all earlier revisions as compacted, so that a watch from one of them fails instead of missing events. Both are as
-	// in etcdutl, except that a sharded or converted keyspace continues at the revision of the wall clock if that is higher.
+	// in etcdutl, except that a sharded or converted keyspace continues at the wall clock if that is higher.
 	BumpRevision  int64
 	MarkCompacted bool
 	UnixMicros    func() int64 // wall clock; default: the machine's
@@ -70,7 +70,7 @@ func (c *RestoreConfig) Validate() error {
 type Restored struct {
 	ClusterID uint64
 	File      *Contents
-	// Ahead lists the sharded keyspaces whose revision was ahead of the clock, so that BumpRevision alone has raised it.
+	// Ahead lists the sharded keyspaces whose revision was ahead of the clock, so that only BumpRevision raised it.
 	Ahead []string
 }
 

@@ -150,7 +150,8 @@ func TestRestoreBumpsRevisions(t *testing.T) {
 		cfg.UnixMicros = func() int64 { return now }
 		_, err := Restore(cfg)
 		must(t, err)
-		if got := describe(t, openStore(t, cfg.Dir), base.FirstFreeID); !strings.HasPrefix(got, "ks107 revision "+want) {
+		got := describe(t, openStore(t, cfg.Dir), base.FirstFreeID)
+		if !strings.HasPrefix(got, "ks107 revision "+want) {
 			t.Errorf("at %d: got\n%s\nwant revision %s", now, got, want)
 		}
 	}

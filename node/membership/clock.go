@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/meta/liveness"
 )
 
-// Clock is the node's wall clock, corrected by those of the other nodes. Members compares them. It is safe for
+// Clock is the node's wall clock, corrected by those of the other nodes, which Members reads. It is safe for
 // concurrent use.
 type Clock struct {
 	machine func() int64 // in Unix microseconds
@@ -91,10 +91,10 @@ func (m *Members) watchClocks() {
 
 func logClock(log *slog.Logger, offset time.Duration) {
 	if offset == 0 {
-		log.Info("the clock of this machine agrees with the other nodes again")
+		log.Info("this machine's clock agrees with the other nodes again")
 		return
 	}
-	log.Warn("the clock of this machine is wrong: using the time of the other nodes", "ahead", offset.Round(time.Second))
+	log.Warn("this machine's clock is wrong: using the time of the other nodes", "ahead", offset.Round(time.Second))
 }
 
 // settleClock ends the time in which the node knows of no other clock. It is called when the cluster has a quorum, and

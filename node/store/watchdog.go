@@ -68,7 +68,7 @@ func (d *watchdog) run(s *Store) {
 		wasStuck := s.Stuck() != nil
 		d.check()
 		if err := s.Stuck(); err != nil && !wasStuck {
-			s.cfg.Logger.Error("a loop is stuck: save cairn debug bundle for a report, and restart the node", "error", err)
+			s.cfg.Logger.Error("a loop is stuck: run cairn debug bundle, then restart the node", "error", err)
 		}
 	}
 }
@@ -86,7 +86,8 @@ func (d *watchdog) check() {
 	var stuck *error
 	for _, l := range suspects {
 		if l.strikes >= l.limit {
-			stuck = new(fmt.Errorf("%s has made no progress for over %s", l.name, time.Duration(l.limit)*watchdogInterval))
+			least := time.Duration(l.limit) * watchdogInterval
+			stuck = new(fmt.Errorf("%s has made no progress for over %s", l.name, least))
 		}
 	}
 	d.stuck.Store(stuck)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/raftgroup"
 )
 
 // TestWatchdogBlamesOnlyStuckLoops: a pass that does not end counts only while the disk is fast.
@@ -20,11 +21,14 @@ func TestWatchdogBlamesOnlyStuckLoops(t *testing.T) {
 		disk := make(chan time.Duration, 1)
 		disk <- time.Second
 		s.watchdog.probe = func() (time.Duration, error) {
-			took := <-disk
-			disk <- took
-			return took, nil
+			delay := <-disk
+			disk <- delay
+			took, err := s.timeSync()
+			return took + delay, err
 		}
-		go s.watchdog.run(s)
+		if err := s.Start(nil); err != nil { // without replicas, it sends nothing
+			t.Fatal(err)
+		}
 		want := func(when, text string) {
 			t.Helper()
 			time.Sleep(3 * loopStuckChecks * watchdogInterval)
@@ -33,13 +37,14 @@ func TestWatchdogBlamesOnlyStuckLoops(t *testing.T) {
 			}
 		}
 		want("idle", "")
-		s.workers[0].progress.begin()
+		release := make(chan struct{})
+		s.workers[0].box.call(func(*raftgroup.Loop) { <-release })
 		want("a long pass on a slow disk", "")
 		<-disk
 		want("a long pass on a stalled disk", "")
 		disk <- time.Millisecond
 		want("a long pass on a fast disk", "Raft loop 0")
-		s.workers[0].progress.end()
+		close(release)
 		want("after the pass", "")
 	})
 }
