@@ -129,6 +129,9 @@ type Held struct {
 	// History is the highest Copy.History that the copy knows, or 0 if the database does not use it. A primary that was running before its group was created
 	// reports one less than its own, so that it keeps that number as the first leader.
 	History uint64
+	// LeadDelay estimates how long the copy would need before it could serve, for example to apply its log. Optional,
+	// and only read in the answer to Fence. Among the copies that have every acknowledged write, the quickest leads.
+	LeadDelay time.Duration
 }
 
 // Status is the state of a copy, for placement and for operators.
@@ -160,6 +163,8 @@ type Follower struct {
 	Replica   uint64
 	CaughtUp  bool // it acknowledges new records as fast as they come
 	BytesLeft int64
+	// BytesUnapplied is the data that the copy has synced, but has not applied yet. Optional.
+	BytesUnapplied int64
 }
 
 // Storage is implemented by the database, on every node that holds copies.

@@ -595,15 +595,16 @@ func (x *Copy) GetGroupId() uint64 {
 }
 
 type Held struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Position      *metapb.ShardPosition  `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
-	Whole         bool                   `protobuf:"varint,2,opt,name=whole,proto3" json:"whole,omitempty"`
-	Missing       bool                   `protobuf:"varint,3,opt,name=missing,proto3" json:"missing,omitempty"`
-	Heard         *metapb.ShardPosition  `protobuf:"bytes,4,opt,name=heard,proto3" json:"heard,omitempty"`
-	History       uint64                 `protobuf:"varint,5,opt,name=history,proto3" json:"history,omitempty"`
-	CannotCreate  bool                   `protobuf:"varint,6,opt,name=cannot_create,json=cannotCreate,proto3" json:"cannot_create,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Position        *metapb.ShardPosition  `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
+	Whole           bool                   `protobuf:"varint,2,opt,name=whole,proto3" json:"whole,omitempty"`
+	Missing         bool                   `protobuf:"varint,3,opt,name=missing,proto3" json:"missing,omitempty"`
+	Heard           *metapb.ShardPosition  `protobuf:"bytes,4,opt,name=heard,proto3" json:"heard,omitempty"`
+	History         uint64                 `protobuf:"varint,5,opt,name=history,proto3" json:"history,omitempty"`
+	CannotCreate    bool                   `protobuf:"varint,6,opt,name=cannot_create,json=cannotCreate,proto3" json:"cannot_create,omitempty"`
+	LeadDelayMicros int64                  `protobuf:"varint,7,opt,name=lead_delay_micros,json=leadDelayMicros,proto3" json:"lead_delay_micros,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Held) Reset() {
@@ -676,6 +677,13 @@ func (x *Held) GetCannotCreate() bool {
 		return x.CannotCreate
 	}
 	return false
+}
+
+func (x *Held) GetLeadDelayMicros() int64 {
+	if x != nil {
+		return x.LeadDelayMicros
+	}
+	return 0
 }
 
 type FenceRequest struct {
@@ -1411,12 +1419,13 @@ func (x *CopyStatus) GetWarnings() []string {
 }
 
 type Follower struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Replica       uint64                 `protobuf:"varint,1,opt,name=replica,proto3" json:"replica,omitempty"`
-	CaughtUp      bool                   `protobuf:"varint,2,opt,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
-	BytesLeft     int64                  `protobuf:"varint,3,opt,name=bytes_left,json=bytesLeft,proto3" json:"bytes_left,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	Replica        uint64                 `protobuf:"varint,1,opt,name=replica,proto3" json:"replica,omitempty"`
+	CaughtUp       bool                   `protobuf:"varint,2,opt,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
+	BytesLeft      int64                  `protobuf:"varint,3,opt,name=bytes_left,json=bytesLeft,proto3" json:"bytes_left,omitempty"`
+	BytesUnapplied int64                  `protobuf:"varint,4,opt,name=bytes_unapplied,json=bytesUnapplied,proto3" json:"bytes_unapplied,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Follower) Reset() {
@@ -1466,6 +1475,13 @@ func (x *Follower) GetCaughtUp() bool {
 func (x *Follower) GetBytesLeft() int64 {
 	if x != nil {
 		return x.BytesLeft
+	}
+	return 0
+}
+
+func (x *Follower) GetBytesUnapplied() int64 {
+	if x != nil {
+		return x.BytesUnapplied
 	}
 	return 0
 }
@@ -2221,14 +2237,15 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x04lost\x18\t \x01(\bR\x04lost\x12\x14\n" +
 	"\x05async\x18\n" +
 	" \x01(\bR\x05async\x12\x19\n" +
-	"\bgroup_id\x18\v \x01(\x04R\agroupId\"\xe3\x01\n" +
+	"\bgroup_id\x18\v \x01(\x04R\agroupId\"\x8f\x02\n" +
 	"\x04Held\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
 	"\amissing\x18\x03 \x01(\bR\amissing\x122\n" +
 	"\x05heard\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard\x12\x18\n" +
 	"\ahistory\x18\x05 \x01(\x04R\ahistory\x12#\n" +
-	"\rcannot_create\x18\x06 \x01(\bR\fcannotCreate\":\n" +
+	"\rcannot_create\x18\x06 \x01(\bR\fcannotCreate\x12*\n" +
+	"\x11lead_delay_micros\x18\a \x01(\x03R\x0fleadDelayMicros\":\n" +
 	"\fFenceRequest\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"9\n" +
@@ -2270,12 +2287,13 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06leader\x18\t \x01(\x04R\x06leader\x12\x12\n" +
 	"\x04term\x18\n" +
 	" \x01(\x04R\x04term\x12\x1a\n" +
-	"\bwarnings\x18\v \x03(\tR\bwarnings\"`\n" +
+	"\bwarnings\x18\v \x03(\tR\bwarnings\"\x89\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +
 	"\n" +
-	"bytes_left\x18\x03 \x01(\x03R\tbytesLeft\"\x0e\n" +
+	"bytes_left\x18\x03 \x01(\x03R\tbytesLeft\x12'\n" +
+	"\x0fbytes_unapplied\x18\x04 \x01(\x03R\x0ebytesUnapplied\"\x0e\n" +
 	"\fWatchRequest\"'\n" +
 	"\rWatchResponse\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"\x10\n" +

@@ -460,12 +460,13 @@ func (x *CopyStatus) GetWarnings() []string {
 }
 
 type FollowerStatus struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ReplicaId     uint64                 `protobuf:"varint,1,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
-	CaughtUp      bool                   `protobuf:"varint,2,opt,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
-	BytesLeft     uint64                 `protobuf:"varint,3,opt,name=bytes_left,json=bytesLeft,proto3" json:"bytes_left,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state          protoimpl.MessageState `protogen:"open.v1"`
+	ReplicaId      uint64                 `protobuf:"varint,1,opt,name=replica_id,json=replicaId,proto3" json:"replica_id,omitempty"`
+	CaughtUp       bool                   `protobuf:"varint,2,opt,name=caught_up,json=caughtUp,proto3" json:"caught_up,omitempty"`
+	BytesLeft      uint64                 `protobuf:"varint,3,opt,name=bytes_left,json=bytesLeft,proto3" json:"bytes_left,omitempty"`
+	BytesUnapplied uint64                 `protobuf:"varint,4,opt,name=bytes_unapplied,json=bytesUnapplied,proto3" json:"bytes_unapplied,omitempty"` // data that the copy has, but has not applied
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *FollowerStatus) Reset() {
@@ -515,6 +516,13 @@ func (x *FollowerStatus) GetCaughtUp() bool {
 func (x *FollowerStatus) GetBytesLeft() uint64 {
 	if x != nil {
 		return x.BytesLeft
+	}
+	return 0
+}
+
+func (x *FollowerStatus) GetBytesUnapplied() uint64 {
+	if x != nil {
+		return x.BytesUnapplied
 	}
 	return 0
 }
@@ -740,13 +748,14 @@ const file_api_clusterpb_shard_proto_rawDesc = "" +
 	"\x04rate\x18\x06 \x01(\x01R\x04rate\x12\x18\n" +
 	"\awaiting\x18\a \x01(\tR\awaiting\x12>\n" +
 	"\tfollowers\x18\b \x03(\v2 .cairn.cluster.v1.FollowerStatusR\tfollowers\x12\x1a\n" +
-	"\bwarnings\x18\t \x03(\tR\bwarnings\"k\n" +
+	"\bwarnings\x18\t \x03(\tR\bwarnings\"\x94\x01\n" +
 	"\x0eFollowerStatus\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +
 	"\n" +
-	"bytes_left\x18\x03 \x01(\x04R\tbytesLeft\"m\n" +
+	"bytes_left\x18\x03 \x01(\x04R\tbytesLeft\x12'\n" +
+	"\x0fbytes_unapplied\x18\x04 \x01(\x04R\x0ebytesUnapplied\"m\n" +
 	"\fShardCopying\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +

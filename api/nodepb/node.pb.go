@@ -764,13 +764,14 @@ func (x *FenceRequest) GetTerm() uint64 {
 }
 
 type FenceResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Position      *metapb.ShardPosition  `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
-	Whole         bool                   `protobuf:"varint,2,opt,name=whole,proto3" json:"whole,omitempty"`     // false: the copy is still being made
-	History       uint64                 `protobuf:"varint,3,opt,name=history,proto3" json:"history,omitempty"` // highest history that the copy knows
-	Heard         *metapb.ShardPosition  `protobuf:"bytes,4,opt,name=heard,proto3" json:"heard,omitempty"`      // latest position of its leader that the copy knows
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state           protoimpl.MessageState `protogen:"open.v1"`
+	Position        *metapb.ShardPosition  `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
+	Whole           bool                   `protobuf:"varint,2,opt,name=whole,proto3" json:"whole,omitempty"`                                              // false: the copy is still being made
+	History         uint64                 `protobuf:"varint,3,opt,name=history,proto3" json:"history,omitempty"`                                          // highest history that the copy knows
+	Heard           *metapb.ShardPosition  `protobuf:"bytes,4,opt,name=heard,proto3" json:"heard,omitempty"`                                               // latest position of its leader that the copy knows
+	LeadDelayMicros int64                  `protobuf:"varint,5,opt,name=lead_delay_micros,json=leadDelayMicros,proto3" json:"lead_delay_micros,omitempty"` // estimate of the time that the copy needs before it can serve
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *FenceResponse) Reset() {
@@ -831,6 +832,13 @@ func (x *FenceResponse) GetHeard() *metapb.ShardPosition {
 	return nil
 }
 
+func (x *FenceResponse) GetLeadDelayMicros() int64 {
+	if x != nil {
+		return x.LeadDelayMicros
+	}
+	return 0
+}
+
 var File_api_nodepb_node_proto protoreflect.FileDescriptor
 
 const file_api_nodepb_node_proto_rawDesc = "" +
@@ -882,12 +890,13 @@ const file_api_nodepb_node_proto_rawDesc = "" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x02 \x01(\x04R\treplicaId\x12\x12\n" +
-	"\x04term\x18\x03 \x01(\x04R\x04term\"\xad\x01\n" +
+	"\x04term\x18\x03 \x01(\x04R\x04term\"\xd9\x01\n" +
 	"\rFenceResponse\x128\n" +
 	"\bposition\x18\x01 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\bposition\x12\x14\n" +
 	"\x05whole\x18\x02 \x01(\bR\x05whole\x12\x18\n" +
 	"\ahistory\x18\x03 \x01(\x04R\ahistory\x122\n" +
-	"\x05heard\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard2\xba\x01\n" +
+	"\x05heard\x18\x04 \x01(\v2\x1c.cairn.meta.v1.ShardPositionR\x05heard\x12*\n" +
+	"\x11lead_delay_micros\x18\x05 \x01(\x03R\x0fleadDelayMicros2\xba\x01\n" +
 	"\n" +
 	"Membership\x12U\n" +
 	"\tReadClock\x12\x1f.cairn.node.v1.ReadClockRequest\x1a .cairn.node.v1.ReadClockResponse\"\x05\u0083\x1c\x01\b\x12U\n" +

@@ -157,7 +157,7 @@ func (f *shardNode) ListShards(_ context.Context, req *clusterpb.ListShardsReque
 	return &clusterpb.ListShardsResponse{Group: &clusterpb.ShardGroupStatus{Record: f.group}, Shards: []*clusterpb.ShardStatus{{
 		Shard: req.First, Descriptor_: f.ranges[req.First].Descriptor_, Copies: []*clusterpb.CopyStatus{
 			{NodeId: 2, Serves: req.First == 0, Whole: true, Position: &metapb.ShardPosition{Epoch: 7, Offset: 120}, Bytes: 5 << 20, Rate: 12,
-				Followers: []*clusterpb.FollowerStatus{{ReplicaId: 3, BytesLeft: 2 << 20}}},
+				Followers: []*clusterpb.FollowerStatus{{ReplicaId: 3, BytesLeft: 2 << 20, BytesUnapplied: 1 << 20}}},
 			{NodeId: 3, Whole: true, Position: &metapb.ShardPosition{Epoch: 6, Offset: 80}, Bytes: 3 << 20, Waiting: "disk full"},
 		},
 	}}}, nil

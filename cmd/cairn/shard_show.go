@@ -40,7 +40,8 @@ type copyView struct {
 	State    string   `json:"state"`
 	Position string   `json:"position"` // EPOCH:OFFSET; empty: unknown
 	Bytes    uint64   `json:"bytes"`
-	Lag      *uint64  `json:"lag_bytes"` // null: unknown
+	Lag      *uint64  `json:"lag_bytes"`        // null: unknown
+	Replay   *uint64  `json:"replay_lag_bytes"` // includes Lag
 	Waiting  string   `json:"waiting"`
 	Warnings []string `json:"warnings,omitempty"`
 }
@@ -87,6 +88,7 @@ func newShardShow(e env) *cobra.Command {
   STATE     leading, caught up, behind, or copying; complete: no leader reports on the copy; no data; unreachable
   POSITION  EPOCH:OFFSET of the last record that the copy has synced
   LAG       data that the copy lacks, according to the leader
+  REPLAY    data that the copy has not applied, including LAG; it delays a failover to the copy
   WAITING   why the copy cannot take its next step`,
 		Example: `  cairn shard show orders/112
   cairn shard show orders/112 -o json | jq .members`,
@@ -144,6 +146,7 @@ func toCopyView(r *metapb.Replica, c, leader *clusterpb.CopyStatus) copyView {
 	v := copyView{Node: r.NodeId, Role: enumString("REPLICA_ROLE_", r.Role.String()), State: "complete", Bytes: c.GetBytes(), Waiting: c.GetWaiting(), Warnings: c.GetWarnings()}
 	for _, f := range leader.GetFollowers() {
 		if f.ReplicaId == r.ReplicaId {
+			v.Replay = new(f.BytesLeft + f.BytesUnapplied)
 			if v.State, v.Lag = "behind", &f.BytesLeft; f.CaughtUp {
 				v.State = "caught up"
 			}
@@ -179,9 +182,10 @@ func (p printer) shardRows(group string, views ...shardView) [][]string {
 
 func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterpb.ListEventsResponse) error {
 	v := toShardView(st)
-	rows := append(p.shardRows(group, v), nil, []string{"NODE", "ROLE", "STATE", "POSITION", "SIZE", "LAG", "WAITING"})
+	header := []string{"NODE", "ROLE", "STATE", "POSITION", "SIZE", "LAG", "REPLAY", "WAITING"}
+	rows := append(p.shardRows(group, v), nil, header)
 	for _, r := range st.Descriptor_.GetReplicas() {
-		c, size, lag := toCopyView(r, copyOn(st, r.NodeId), copyOn(st, v.Leader)), "-", "-"
+		c, size, lag, replay := toCopyView(r, copyOn(st, r.NodeId), copyOn(st, v.Leader)), "-", "-", "-"
 		if slices.Contains(events.Unreachable, r.NodeId) {
 			c.State = "unreachable"
 			if l := st.Descriptor_.GetShardLeader(); v.Leader == 0 && l.GetNodeId() == r.NodeId && !l.GetClosed() {
@@ -194,10 +198,13 @@ func (p printer) shard(group string, st *clusterpb.ShardStatus, events *clusterp
 			size = byteCount(c.Bytes)
 		}
 		if c.Lag != nil {
-			lag = byteCount(*c.Lag)
+			lag, replay = byteCount(*c.Lag), byteCount(*c.Replay)
 		}
 		v.Members = append(v.Members, c)
-		rows = append(rows, []string{p.nodes.name(c.Node), c.Role, c.State, orDash(c.Position), size, lag, orDash(oneLine(p.nodes.withNames(c.Waiting)))})
+		rows = append(rows, []string{
+			p.nodes.name(c.Node), c.Role, c.State, orDash(c.Position), size, lag, replay,
+			orDash(oneLine(p.nodes.withNames(c.Waiting))),
+		})
 	}
 	for _, e := range events.Events {
 		v.Events = append(v.Events, p.eventView(e))

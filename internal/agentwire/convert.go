@@ -33,6 +33,7 @@ func DecodePosition(p *metapb.ShardPosition) shard.Position {
 func EncodeHeld(h shard.Held) *agentpb.Held {
 	return &agentpb.Held{
 		Position: EncodePosition(h.Position), Whole: h.Whole, Missing: h.Missing, CannotCreate: h.CannotCreate, Heard: EncodePosition(h.Heard), History: h.History,
+		LeadDelayMicros: h.LeadDelay.Microseconds(),
 	}
 }
 
@@ -41,6 +42,7 @@ func DecodeHeld(h *agentpb.Held) shard.Held {
 	return shard.Held{
 		Position: DecodePosition(h.GetPosition()), Whole: h.GetWhole(), Missing: h.GetMissing(), CannotCreate: h.GetCannotCreate(),
 		Heard: DecodePosition(h.GetHeard()), History: h.GetHistory(),
+		LeadDelay: time.Duration(h.GetLeadDelayMicros()) * time.Microsecond,
 	}
 }
 
@@ -76,7 +78,9 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 		Shard: uint32(s.ID), Held: EncodeHeld(s.Held), Bytes: s.Bytes, Requests: s.Requests, CopyMicros: s.CopyTime.Microseconds(),
 		Failure: s.Failure, SetAside: s.SetAside, Warnings: s.Warnings, Leader: s.Leader, Term: uint64(s.Term),
 		Followers: Each(s.Followers, func(f shard.Follower) *agentpb.Follower {
-			return &agentpb.Follower{Replica: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: f.BytesLeft}
+			return &agentpb.Follower{
+				Replica: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: f.BytesLeft, BytesUnapplied: f.BytesUnapplied,
+			}
 		}),
 	}
 }
@@ -87,7 +91,10 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 		ID: shard.ID(s.GetShard()), Held: DecodeHeld(s.GetHeld()), Bytes: s.GetBytes(), Requests: s.GetRequests(), CopyTime: time.Duration(s.GetCopyMicros()) * time.Microsecond,
 		Failure: s.GetFailure(), SetAside: s.GetSetAside(), Warnings: s.GetWarnings(), Leader: s.GetLeader(), Term: shard.Epoch(s.GetTerm()),
 		Followers: Each(s.GetFollowers(), func(f *agentpb.Follower) shard.Follower {
-			return shard.Follower{Replica: f.GetReplica(), CaughtUp: f.GetCaughtUp(), BytesLeft: f.GetBytesLeft()}
+			return shard.Follower{
+				Replica: f.GetReplica(), CaughtUp: f.GetCaughtUp(), BytesLeft: f.GetBytesLeft(),
+				BytesUnapplied: f.GetBytesUnapplied(),
+			}
 		}),
 	}
 }

@@ -31,6 +31,9 @@ var (
 	// VersionPurges lets nodes stop polling the tombstones of keyspaces. An older leader of `sys` would not tell them
 	// of one.
 	VersionPurges = Version{0, 3}
+	// VersionLeadDelays lets a shard prefer the copy that can serve first. An older node would pass the leadership back
+	// to the copy that holds most.
+	VersionLeadDelays = Version{0, 3}
 )
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)

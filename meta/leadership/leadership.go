@@ -5,7 +5,7 @@
 //
 //  1. Fence: the leader asks the nodes of all voters for what they hold. Before a copy answers, it refuses all lower epochs, durably.
 //  2. Choose: once a majority has answered, the copy that holds most has every acknowledged write. If it is on another node, that node's replica becomes the
-//     leader, and starts again with a term of its own.
+//     leader, and starts again with a term of its own. A copy that is as safe and can serve sooner is preferred.
 //  3. Open: the leader writes its epoch to the range's descriptor. The other replicas see it there, and their copies follow.
 //  4. Lead: the database writes a first record, and serves clients once a majority has it.
 //
@@ -20,6 +20,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -50,6 +51,8 @@ type Held struct {
 	Whole    bool     // false: the copy is still being made, and cannot lead
 	History  uint64   // highest leader number that the copy knows, such as PostgreSQL's timeline; see shard.Held.History
 	Heard    Position // latest position of its leader that the copy knows
+
+	LeadDelay time.Duration // estimate of the time that the copy needs before it can serve
 }
 
 // Check returns an error if no copy can hold h, given the descriptor of the range's leader. The answer of such a storage must not count.
@@ -75,6 +78,8 @@ type Facts struct {
 	Successor  base.ReplicaID          // the replica that should take over; 0: none
 	Down       []base.ReplicaID        // replicas whose node does not support this one
 	Elected    Elected                 // only if the database elects its leaders
+
+	WeighsDelays bool // all nodes report Held.LeadDelay, and choose by it
 }
 
 // Action is what a Step asks for.
@@ -177,7 +182,8 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 			return c.open(f, own)
 		}
 	}
-	best, wait := c.choose(f)
+	most, wait := c.choose(f)
+	best := c.prefer(f, most)
 	if reason := c.awaitAdoption(f); reason != "" {
 		best, wait = 0, reason
 	}
@@ -186,6 +192,8 @@ func (c *Copy) takeOver(f Facts, last *metapb.ShardLeader) Step {
 		return c.open(f, own)
 	case best != 0 && pinned(f.Descriptor) != 0:
 		wait = desc.ShardPaused
+	case best != 0 && best != most:
+		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy can serve sooner"}
 	case best != 0:
 		return Step{Action: Transfer, Epoch: c.epoch, To: best, Reason: "its copy holds more"}
 	}

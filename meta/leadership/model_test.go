@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -255,7 +256,10 @@ func (w *model) lose(n *modelNode) {
 }
 
 func (n *modelNode) facts() Facts {
-	return Facts{Descriptor: n.applied, Replica: base.ReplicaID(desc.ReplicaOn(n.applied, n.id).GetReplicaId()), Term: n.term, Leads: n.leads, Successor: n.successor}
+	return Facts{
+		Descriptor: n.applied, Replica: base.ReplicaID(desc.ReplicaOn(n.applied, n.id).GetReplicaId()),
+		Term: n.term, Leads: n.leads, Successor: n.successor, WeighsDelays: true,
+	}
 }
 
 func (n *modelNode) copy(id base.ReplicaID) *modelCopy {
@@ -478,7 +482,8 @@ func (n *modelNode) fence(id base.ReplicaID, term, epoch uint64) (Held, bool) {
 	case c.lost:
 		return Held{Position: *c.floor}, true
 	}
-	return Held{Position: c.position(), Whole: true}, true
+	delay := time.Duration(uint64(id)*uint64(len(c.log)+1)%3) * time.Second // arbitrary, but the same for each caller
+	return Held{Position: c.position(), Whole: true, LeadDelay: delay}, true
 }
 
 // committed returns how much of the leader's log enough members have.

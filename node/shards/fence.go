@@ -32,14 +32,16 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 	for _, id := range step.Replicas {
 		s.wg.Go(func() { answers <- s.ask(c, f, desc.Replica(f.Descriptor, id)) })
 	}
-	next, ownPending := step, slices.Contains(step.Replicas, f.Replica)
+	next, pending := step, slices.Clone(step.Replicas)
+	isUp := func(id base.ReplicaID) bool { return !slices.Contains(f.Down, id) }
+	slow := false
 	var problems []string
 	var grace <-chan time.Time
 	for range step.Replicas {
 		select {
 		case a := <-answers:
 			id := base.ReplicaID(a.replica.ReplicaId)
-			ownPending = ownPending && id != f.Replica
+			pending = slices.DeleteFunc(pending, func(other base.ReplicaID) bool { return other == id })
 			if a.err != nil {
 				problems = append(problems, fmt.Sprintf("%s: %s", base.NodeID(a.replica.NodeId), reasonOf(a.err)))
 			}
@@ -49,7 +51,7 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 				} else if id == f.Replica {
 					c.core.OnOwnFenceFailed(step.Epoch)
 				}
-				next = c.core.Next(f)
+				next, slow = c.core.Next(f), c.core.ChoiceIsSlow(f)
 			})
 		case <-grace:
 			return nil
@@ -58,7 +60,9 @@ func (s *Shards) fence(ctx context.Context, c *localCopy, f leadership.Facts, st
 		}
 		switch {
 		case next.Action == leadership.Fence || f.Descriptor.Shard.AcceptLoss: // more answers are needed
-		case !ownPending:
+		case slow && slices.ContainsFunc(pending, isUp):
+			grace = time.After(slowChoiceGrace)
+		case !slices.Contains(pending, f.Replica):
 			return nil
 		case grace == nil: // another copy could lead, but the local one usually holds as much, which saves a transfer
 			grace = time.After(ownFenceGrace)
@@ -87,6 +91,7 @@ func (s *Shards) ask(c *localCopy, f leadership.Facts, r *metapb.Replica) fenceA
 		return fenceAnswer{replica: r, err: err}
 	}
 	held := leadership.Held{Position: leadership.PositionOf(resp.Position), Whole: resp.Whole, History: resp.History, Heard: leadership.PositionOf(resp.Heard)}
+	held.LeadDelay = max(0, time.Duration(resp.LeadDelayMicros)*time.Microsecond)
 	return fenceAnswer{r, held, held.Check(f.Descriptor)}
 }
 
@@ -116,7 +121,10 @@ func (s *Shards) Fence(ctx context.Context, req *nodepb.FenceRequest) (*nodepb.F
 	case err != nil:
 		return nil, err
 	}
-	return &nodepb.FenceResponse{Position: positionOf(held.Position).Proto(), Whole: held.Whole, History: held.History, Heard: positionOf(held.Heard).Proto()}, nil
+	return &nodepb.FenceResponse{
+		Position: positionOf(held.Position).Proto(), Whole: held.Whole, History: held.History,
+		Heard: positionOf(held.Heard).Proto(), LeadDelayMicros: held.LeadDelay.Microseconds(),
+	}, nil
 }
 
 // fenceStorage fences the local copy. It first claims the shard if the range has no claim yet, and keeps an existing claim.

@@ -79,7 +79,10 @@ func (s *Shards) inspectCopy(c *localCopy, st *shard.Status, problem string) *cl
 		latest = *st
 		out.Position, out.Whole = &metapb.ShardPosition{Epoch: uint64(st.Held.Position.Epoch), Offset: st.Held.Position.Offset}, st.Held.Whole
 		for _, f := range st.Followers {
-			out.Followers = append(out.Followers, &clusterpb.FollowerStatus{ReplicaId: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: uint64(max(f.BytesLeft, 0))})
+			out.Followers = append(out.Followers, &clusterpb.FollowerStatus{
+				ReplicaId: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: uint64(max(f.BytesLeft, 0)),
+				BytesUnapplied: uint64(max(f.BytesUnapplied, 0)),
+			})
 		}
 	}
 	if st != nil {

@@ -8,6 +8,9 @@ const (
 	fenceTimeout = 2 * time.Second
 	// ownFenceGrace is how long a new leader waits for its own storage once the other answers suffice to choose another copy. Usually it holds as much.
 	ownFenceGrace = 250 * time.Millisecond
+	// slowChoiceGrace is how long it waits for a further answer if the chosen copy needs long to lead. That answer may
+	// show that a quicker copy is safe too.
+	slowChoiceGrace = time.Second
 	// callTimeout limits Follow and Confirm, and longCallTimeout Drop and a Lead without progress, which may have to delete or recover much data.
 	callTimeout     = 10 * time.Second
 	longCallTimeout = 5 * time.Minute

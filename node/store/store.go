@@ -136,6 +136,7 @@ type Store struct {
 
 	newFormats atomic.Bool   // see SetClusterVersion
 	allowsTxns atomic.Bool   // likewise
+	leadDelays atomic.Bool   // likewise
 	emptied    atomic.Int64  // how often a worker has emptied an expired segment
 	inUse      atomic.Bool   // see SetInUse
 	hibernated atomic.Int64  // replicas hibernated since memory was last released
@@ -203,7 +204,13 @@ func (s *Store) SetClusterVersion(v base.Version) {
 	if !v.Less(base.VersionTransactions) {
 		s.allowsTxns.Store(true)
 	}
+	if !v.Less(base.VersionLeadDelays) {
+		s.leadDelays.Store(true)
+	}
 }
+
+// AllowsLeadDelays reports whether the cluster version has reached base.VersionLeadDelays.
+func (s *Store) AllowsLeadDelays() bool { return s.leadDelays.Load() }
 
 // Syncs returns the latency from the commit of a batch until it is durable.
 func (s *Store) Syncs() *histogram.Histogram { return &s.syncs }
