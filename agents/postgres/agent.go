@@ -11,12 +11,17 @@
 //	state.go      the phases of a copy, and its durable state
 //	server.go     PostgreSQL's processes and programs
 //	connect.go    sessions, and the password files
-//	fence.go      stop replication, and find the position
-//	lead.go       promote, and change the members
+//	login.go      logins that wait, or that the database postgres refuses
+//	process.go    the server's processes, as the kernel shows them
+//	fence.go      stop replication
+//	position.go   find the position, with or without a session
+//	lead.go       lead, and change the members
+//	promote.go    end the recovery of a standby
 //	timeline.go   give each leader a unique timeline
 //	quorum.go     the rule for acknowledgements: synchronous_standby_names
 //	yield.go      hand over
 //	primary.go    watch a primary and its lease
+//	health.go     tell a server that hangs from one that is busy or locked
 //	standby.go    keep a standby streaming
 //	rebuild.go    initdb, clone, rewind
 //	slots.go      replication slots
@@ -63,6 +68,7 @@ type Agent struct {
 	settings        atomic.Pointer[Settings] // local.with(document)
 
 	copyRate atomic.Int64 // bytes per second; 0: new clones wait
+	logins   sync.Map     // by connection string: a semaphore for the logins that are in progress
 
 	mu        sync.Mutex
 	instances map[shard.ID]*instance

@@ -30,7 +30,9 @@ const (
 	applicationName = "cairn-postgres"
 	// sessionOptions override settings of the database that would block or end the agent's sessions.
 	sessionOptions = "dbname=postgres synchronous_commit=local statement_timeout=0 idle_session_timeout=0 default_transaction_read_only=off " +
-		"default_transaction_isolation='read committed' search_path=pg_catalog"
+		"default_transaction_isolation='read committed' search_path=pg_catalog " +
+		"lock_timeout=0 role=none session_preload_libraries='' local_preload_libraries='' client_encoding=UTF8 " +
+		"standard_conforming_strings=on exit_on_error=off"
 )
 
 // connect opens a session on the local server. options are added to the connection string.
@@ -42,8 +44,17 @@ func (in *instance) connect(ctx context.Context, options ...string) (*pgx.Conn, 
 	if p.socketDir == "" {
 		return nil, errors.New("the server has no Unix socket yet")
 	}
-	return pgx.Connect(ctx, fmt.Sprintf("host=%s port=%d user=%s application_name=%s %s %s",
-		quoteOption(p.socketDir), p.port, quoteOption(in.agent.superuser), applicationName, sessionOptions, strings.Join(options, " ")))
+	extra := " " + sessionOptions + " " + strings.Join(options, " ")
+	conn, err := in.agent.login(ctx, fmt.Sprintf("host=%s port=%d user=%s application_name=%s%s",
+		quoteOption(p.socketDir), p.port, quoteOption(in.agent.superuser), applicationName, extra))
+	if errors.Is(err, syscall.ENOENT) || hasCode(err, invalidAuthorization) {
+		// The socket was deleted, or the superuser may not log in. The way of other agents may still be open.
+		conninfo := in.conninfo(in.agent.cfg.Listen, applicationName, in.agent.passfile())
+		if conn, err := in.agent.login(ctx, conninfo+extra); err == nil {
+			return conn, nil
+		}
+	}
+	return conn, err
 }
 
 // awaitSession waits until the local server accepts a session, or has exited.
@@ -81,7 +92,7 @@ func (in *instance) connectReloaded(ctx context.Context) (conn *pgx.Conn, err er
 func (in *instance) connectPeer(ctx context.Context, endpoint string) (*pgx.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	conn, err := pgx.Connect(ctx, in.conninfo(endpoint, applicationName, in.agent.passfile())+" "+sessionOptions)
+	conn, err := in.agent.login(ctx, in.conninfo(endpoint, applicationName, in.agent.passfile())+" "+sessionOptions)
 	if e, ok := errors.AsType[*pgconn.PgError](err); ok && e.Code == "28P01" {
 		return nil, fmt.Errorf("%s rejects the password of role %s: password_file must have the same content on all nodes", endpoint, agentRole)
 	}

@@ -337,11 +337,12 @@ func TestTimelinesWithGaps(t *testing.T) {
 	old := c.primary()
 	c.awaitRows("")
 	for _, m := range c.others(old) {
-		m.signal("postgres: startup", syscall.SIGSTOP) // a promotion hangs
+		m.write("pg/0/data/postgresql.conf", "wrok_mem = 8MB\n") // a promotion is refused
 	}
 	old.kill()
 	c.awaitOutput("events --kind leader-changed", "failover from "+old.name)
 	for _, m := range c.others(old) {
+		m.write("pg/0/data/postgresql.conf", "")
 		m.signal("postgres: ", syscall.SIGKILL)
 	}
 	old.start()

@@ -4,11 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strconv"
 	"syscall"
 	"time"
-
-	"github.com/jackc/pgx/v5"
 
 	"github.com/cairndb/cairn/shard"
 )
@@ -51,7 +48,14 @@ func (in *instance) disconnect(ctx context.Context) error {
 	if err := in.configure(role{}); err != nil {
 		return err
 	}
-	if err := poll(ctx, func() (bool, error) { return in.server.signalAll("walreceiver", syscall.SIGTERM) == 0, nil }); err != nil {
+	err := poll(ctx, func() (bool, error) {
+		gone := in.server.signalAll("walreceiver", syscall.SIGTERM) == 0
+		if !gone {
+			in.server.signalAll("walreceiver", syscall.SIGCONT) // a stopped process does not exit
+		}
+		return gone, nil
+	})
+	if err != nil {
 		return fmt.Errorf("stop the WAL receiver: %w", err)
 	}
 	return nil
@@ -105,65 +109,9 @@ func (in *instance) held(ctx context.Context) (shard.Held, error) {
 	if err := in.ensureRunning(ctx); err != nil {
 		return shard.Held{}, err
 	}
-	conn, err := in.awaitSession(ctx)
+	end, err := in.finalPosition(ctx)
 	if err != nil {
 		return shard.Held{}, err
 	}
-	defer conn.Close(ctx)
-	at, err := in.finalPosition(ctx, conn)
-	return shard.Held{Position: at, Whole: true, History: uint64(at.Epoch)}, err
-}
-
-// finalPosition returns the end of the WAL of a standby that receives none.
-//
-// The server reports only what it has replayed, or received since it started on the timeline that it replays. It asks for a stream only after it has replayed all
-// local files. So the answer is final if it covers the received WAL, or if the server has received nothing and waits for more.
-func (in *instance) finalPosition(ctx context.Context, conn *pgx.Conn) (at shard.Position, err error) {
-	err = poll(ctx, func() (bool, error) {
-		var received *uint64
-		var idle bool
-		err := conn.QueryRow(ctx, `
-			select (pg_last_wal_receive_lsn() - '0/0')::int8,
-			       exists (select from pg_stat_activity where backend_type = 'startup' and wait_event = 'RecoveryRetrieveRetryInterval')`).Scan(&received, &idle)
-		if err != nil {
-			return false, err
-		}
-		if received != nil || idle {
-			if at, err = in.position(ctx); err != nil || received == nil || at.Offset >= *received {
-				return true, err
-			}
-		}
-		return false, unblockReplay(ctx, conn)
-	})
-	if err != nil {
-		return at, fmt.Errorf("the server has not replayed its WAL: %w", err)
-	}
-	return at, nil
-}
-
-// position returns the timeline that the server replays, and the end of the WAL that it has of that timeline.
-func (in *instance) position(ctx context.Context) (shard.Position, error) {
-	conn, err := in.connect(ctx, "replication=true")
-	if err != nil {
-		return shard.Position{}, err
-	}
-	defer conn.Close(ctx)
-	results, err := conn.PgConn().Exec(ctx, "IDENTIFY_SYSTEM").ReadAll()
-	if err != nil {
-		return shard.Position{}, err
-	}
-	row := results[0].Rows[0]
-	timeline, err := strconv.ParseUint(string(row[1]), 10, 32)
-	return shard.Position{Epoch: shard.Epoch(timeline), Offset: parseLSN(string(row[2]))}, err
-}
-
-// unblockReplay resumes a paused replay, and ends the clients' sessions if replay waits for one of them. A failover must not wait for a long query.
-func unblockReplay(ctx context.Context, conn *pgx.Conn) error {
-	_, err := conn.Exec(ctx, `
-		select case when s.wait_event = 'RecoveryPause' then pg_wal_replay_resume() is null else pg_terminate_backend(c.pid) end
-		from pg_stat_activity s, pg_stat_activity c
-		where s.backend_type = 'startup' and c.backend_type = 'client backend' and
-		      (s.wait_event = 'RecoveryPause' or
-		       c.application_name <> $1 and (s.wait_event_type in ('Lock', 'BufferPin') or s.wait_event like 'RecoveryConflict%'))`, applicationName)
-	return err
+	return shard.Held{Position: end.Position, Whole: true, History: uint64(end.Epoch), LeadDelay: in.leadDelay(end)}, nil
 }

@@ -18,7 +18,8 @@ import (
 type Report struct {
 	Shard shard.ID `json:"shard"`
 	Port  int      `json:"port"`
-	// State is primary, standby (it streams from the leader), promoting, connecting, cloning, rewinding, fenced, stopped or released.
+	// State is primary, standby (it streams from the leader), promoting, connecting, cloning, rewinding, fenced,
+	// unresponsive (it accepts no connections), stopped or released.
 	State    string   `json:"state"`
 	Epoch    uint64   `json:"epoch"`
 	Timeline uint64   `json:"timeline"`
@@ -30,7 +31,10 @@ type Report struct {
 	lsn uint64
 }
 
-var states = []string{"primary", "standby", "promoting", "connecting", "cloning", "rewinding", "fenced", "stopped", "released"}
+var states = []string{
+	"primary", "standby", "promoting", "connecting", "cloning", "rewinding", "fenced",
+	"unresponsive", "stopped", "released",
+}
 
 // Reports describes the servers of this node, in the order of their shards.
 func (a *Agent) Reports() []Report {
@@ -53,6 +57,8 @@ func (in *instance) report() Report {
 	switch p := in.primary.Load(); {
 	case st.Released:
 		r.State = "released"
+	case in.isHung():
+		r.State = "unresponsive"
 	case p.serves():
 		r.State = "primary"
 	case p != nil && !p.open.Load():

@@ -43,8 +43,11 @@ type instance struct {
 	killed       bool     // the agent has killed the server, so it starts it again even if the shard is paused
 	missingSlots []string // logical slots of the primary that this standby lacks
 
+	replays map[int]replayProgress // of a primary's standbys, by the pid of their WAL sender
+
 	state   atomic.Pointer[state]
 	primary atomic.Pointer[primary] // nil unless its task runs
+	hung    atomic.Int64            // pid of a postmaster that accepts no connections, or 0
 
 	files   sync.Mutex        // orders changes of the state and of the server's settings
 	role    *role             // nil until the first call
@@ -67,6 +70,7 @@ type observation struct {
 	activity  string // what the agent does, such as "cloning"
 	streaming bool   // it is a standby that receives the WAL of the leader
 	lag       int64  // bytes that such a standby has not replayed
+	stuckAt   uint64 // LSN at which its replay has stayed although WAL waits, or 0
 
 	healthyAt time.Time // when it last led or streamed
 	starts    int       // of the server since then; a planned stop or new settings reset it
@@ -129,6 +133,7 @@ func (in *instance) startTask(c shard.Copy, f func(context.Context) error) {
 	in.task = t
 	in.observe(func(o *observation) { o.Failure = "" })
 	go in.measure(ctx)
+	go in.watchPostmaster(ctx)
 	go func() {
 		err := f(ctx)
 		failed := ctx.Err() == nil

@@ -95,91 +95,6 @@ func (in *instance) markPrimary(c shard.Copy) error {
 	return in.configure(role{group: c.GroupID, epoch: c.Epoch, rule: quorumRule(c)})
 }
 
-func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err error) {
-	if err := errors.Join(in.configure(role{}), in.ensureRunning(ctx)); err != nil {
-		return nil, err
-	}
-	local := session{open: in.awaitSession}
-	defer func() {
-		if err != nil {
-			local.close()
-		}
-	}()
-	conn, err := local.get(ctx)
-	if err != nil {
-		return nil, err
-	}
-	at, err := in.position(ctx)
-	if err != nil {
-		return nil, err
-	}
-	pending, err := pendingRestart(ctx, conn)
-	if err := errors.Join(err, checkConfigFiles(ctx, conn)); err != nil {
-		return nil, err
-	}
-	// A server that has the history file of a timeline that it never reached would record that timeline as the parent of the new one.
-	restart := in.server.newestHistory() > at.Epoch || len(pending) > 0 && !in.state.Load().Paused
-	if restart {
-		local.close()
-		err = in.restartForPromotion(ctx, at.Epoch)
-	} else {
-		err = in.checkListening(ctx, conn)
-	}
-	if err != nil {
-		return nil, err
-	}
-	if err := errors.Join(in.markPrimary(c), in.server.reserveTimelines(at.Epoch, shard.Epoch(c.History))); err != nil {
-		return nil, err
-	}
-	if err := in.awaitPromotion(ctx, c, &local); err != nil {
-		return nil, fmt.Errorf("promote the server: %w", err)
-	}
-	return local.conn, nil
-}
-
-// restartForPromotion applies pending parameters. Without hot standby, the server also accepts standbyLimits below those of its former primary.
-func (in *instance) restartForPromotion(ctx context.Context, timeline shard.Epoch) error {
-	if err := in.stop(ctx, "restart before the promotion"); err != nil {
-		return err
-	}
-	if _, err := in.prepareStart(ctx); err != nil {
-		return err
-	}
-	return in.start(ctx, "--hot_standby=off", fmt.Sprint("--recovery_target_timeline=", timeline))
-}
-
-// awaitPromotion signals the server directly, because pg_ctl and pg_promote look at the result only ten times a second.
-func (in *instance) awaitPromotion(ctx context.Context, c shard.Copy, local *session) error {
-	local.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connect(ctx) }
-	err := poll(ctx, func() (bool, error) {
-		if exists(in.server.path("standby.signal")) { // the promotion deletes it; ask until then, because a server that is starting ignores the request
-			if err := os.WriteFile(in.server.path("promote"), nil, 0o600); err != nil {
-				return false, err
-			}
-			in.server.signal(syscall.SIGUSR1)
-		}
-		conn, err := local.get(ctx)
-		if errors.Is(err, errNotRunning) {
-			return false, err
-		} else if err != nil {
-			return false, nil
-		}
-		var standby bool
-		if err := conn.QueryRow(ctx, "select pg_is_in_recovery()").Scan(&standby); err != nil || !standby {
-			return true, err
-		}
-		return false, unblockReplay(ctx, conn)
-	})
-	if err != nil {
-		return err
-	}
-	var timeline uint64
-	if err := local.conn.QueryRow(ctx, "select "+sqlTimeline).Scan(&timeline); err == nil && timeline != c.History {
-		return fmt.Errorf("it chose timeline %d instead of %d", timeline, c.History)
-	}
-	return errors.Join(err, os.RemoveAll(in.server.path("promote")))
-}
-
 // SQL expressions for the position of a primary.
 const (
 	sqlTimeline = `('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int8`
@@ -194,9 +109,12 @@ type sender struct {
 	Flushed, Replayed uint64
 }
 
+// querySenders avoids the view pg_stat_replication, which a lock on pg_authid would block.
 func querySenders(ctx context.Context, conn *pgx.Conn) ([]sender, error) {
 	return queryAll[sender](ctx, conn, `
-		select pid, application_name, state = 'streaming', coalesce(flush_lsn - '0/0', 0)::int8, coalesce(replay_lsn - '0/0', 0)::int8 from pg_stat_replication`)
+		select pid, application_name, w.state = 'streaming',
+		       coalesce(flush_lsn - '0/0', 0)::int8, coalesce(replay_lsn - '0/0', 0)::int8
+		from pg_stat_get_activity(null) join pg_stat_get_wal_senders() w using (pid)`)
 }
 
 // findSender returns the zero sender if no connection has that name.

@@ -22,6 +22,29 @@ const (
 	defaultUnresponsiveAfter = 5 * time.Second
 	// queryTimeout limits connections and queries that take milliseconds on a healthy server.
 	queryTimeout = 3 * time.Second
+	// sessionPatience is how long the agent tries to get a position from the server before it reads the WAL itself. It
+	// leaves time for that within one call of Fence.
+	sessionPatience = time.Second
+	// lockTimeout turns the wait of a primary's monitor for a lock into an error, which keeps its session.
+	lockTimeout = 500 * time.Millisecond
+	// maxPendingLogins limits the connection slots that one kind of the agent's logins takes during a lock. It is above
+	// one, so that a single stuck process blocks no other login.
+	maxPendingLogins = 2
+	// sessionsPerCopy is the number of connection slots on a new primary that the agent of each copy needs.
+	sessionsPerCopy = 2
+	// probeInterval is the pause between two connections that test a postmaster. Each costs it a new process.
+	probeInterval = time.Second
+	// busyFactor multiplies unresponsive_after for a server that is overloaded, or waits for its disk. A failover does
+	// not cure that, unless it lasts.
+	busyFactor = 6
+	// promotionPatience is how long a promotion may be idle before the agent ends the sessions that it may wait for.
+	promotionPatience = time.Second
+	// replayRate is the WAL that a standby is assumed to replay per second. It only serves to compare standbys.
+	replayRate = 32 << 20
+	// stuckDelay and cannotLeadDelay are the handicaps in an election of a standby that is stuck, which may need a
+	// restart, and of one that needs an operator.
+	stuckDelay      = 30 * time.Second
+	cannotLeadDelay = time.Hour
 	// reloadTimeout ends the wait for a reload that has failed, which the server only logs.
 	reloadTimeout = 2 * time.Second
 	// stuckAfter is how long a standby may fail to stream from a reachable primary before the agent looks for the cause.

@@ -23,7 +23,10 @@ type primary struct {
 	epoch shard.Epoch
 	leads func() bool
 
-	quorumAt time.Time // when the monitor last saw enough standbys
+	// Used by the monitor.
+	quorumAt       time.Time             // when it last saw enough standbys
+	walStall       time.Duration         // for how long processes have waited for the WAL in vain
+	stoppedSenders map[int]time.Duration // for how long, by pid
 
 	// Guarded by instance.calls.
 	rule      string // that all WAL senders are known to use
@@ -47,6 +50,7 @@ func (in *instance) watchPrimary(c shard.Copy) *primary {
 		g, ctx := errgroup.WithContext(task)
 		g.Go(func() error { return p.monitor(ctx) })
 		g.Go(func() error { return p.watchdog(ctx) })
+		g.Go(func() error { return p.watchConnections(ctx) })
 		err := g.Wait()
 		in.primary.Store(nil)
 		if task.Err() == nil {
@@ -88,21 +92,27 @@ func (p *primary) watchdog(ctx context.Context) error {
 
 // monitor returns when the server has exited or hangs.
 func (p *primary) monitor(ctx context.Context) error {
-	local := session{open: func(ctx context.Context) (*pgx.Conn, error) { return p.in.connect(ctx) }}
+	options := fmt.Sprint("lock_timeout=", lockTimeout.Milliseconds())
+	local := session{open: func(ctx context.Context) (*pgx.Conn, error) { return p.in.connect(ctx, options) }}
 	defer local.close()
 	var lastUpkeep time.Time
+	var silent *silence // after the previous attempt, if that timed out
 	postmaster := p.in.server.readPIDFile().pid
 	for answered, limit := time.Now(), p.in.agent.cfg.UnresponsiveAfter; ctx.Err() == nil; {
-		attempt, cancel := context.WithDeadline(ctx, answered.Add(limit))
+		attempt, cancel := context.WithTimeout(ctx, limit/2)
 		conn, err := local.get(attempt)
 		if err == nil {
 			err = p.sample(attempt, conn)
 		}
-		if err == nil && time.Since(lastUpkeep) >= upkeepInterval {
-			lastUpkeep = time.Now()
-			p.upkeep(attempt, conn)
+		earlier := silent
+		if silent = nil; err != nil && attempt.Err() != nil {
+			silent = p.in.observeSilence()
 		}
 		cancel()
+		if time.Since(lastUpkeep) >= upkeepInterval && ctx.Err() == nil {
+			lastUpkeep = time.Now()
+			p.upkeep(ctx, conn, err == nil)
+		}
 		switch {
 		case err == nil:
 			answered = time.Now()
@@ -114,11 +124,15 @@ func (p *primary) monitor(ctx context.Context) error {
 		case p.in.server.readPIDFile().pid != postmaster:
 			return errors.New("the server was restarted by hand")
 		case p.in.state.Load().Paused: // an operator may be stopping it
-			answered = time.Now()
 			_ = wait(ctx, tick)
-		case time.Since(answered) >= limit:
-			return fmt.Errorf("the primary was stopped because it did not answer for %s: %w", limit, err)
+		case errors.Is(err, errWALStalled):
+			return err
+		case silent != nil && silent.hangsSince(earlier):
+			return fmt.Errorf("the primary was stopped because it did not answer for %s, and made no progress", limit)
 		default:
+			if time.Since(answered) > stuckAfter {
+				p.in.warn(aboutProblem, "the primary keeps running, but the agent cannot query it: %v", err)
+			}
 			_ = wait(ctx, pollInterval(answered))
 		}
 	}
@@ -138,10 +152,16 @@ func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
 	} else if time.Since(p.quorumAt) > stuckAfter {
 		p.in.warn(aboutProblem, "commits wait, because too few standbys stream")
 	}
-	return p.in.reportFollowers(ctx, conn, *c, senders)
+	p.endStoppedSenders(senders)
+	before := p.in.status().Held.Position
+	if err := p.in.reportFollowers(ctx, conn, *c, senders); err != nil {
+		return err
+	}
+	return p.checkWAL(ctx, conn, p.in.status().Held.Position != before)
 }
 
-// reportFollowers updates the status of a primary. A standby has caught up if it has what the primary had at the previous call.
+// reportFollowers updates the status of a primary. A standby has caught up if it has what the primary had at
+// the previous call, and its replay is not stuck.
 func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard.Copy, senders []sender) error {
 	var at shard.Position
 	if err := conn.QueryRow(ctx, "select "+sqlTimeline+", "+sqlFlushed).Scan(&at.Epoch, &at.Offset); err != nil {
@@ -149,10 +169,16 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 	}
 	before := in.status()
 	var followers []shard.Follower
+	replays := map[int]replayProgress{}
 	for _, m := range c.Members {
 		f := shard.Follower{Replica: m.Replica}
 		if s := findSender(senders, voterName(m.Replica, c.Epoch)); s.PID != 0 {
 			f.CaughtUp, f.BytesLeft = s.Streaming && s.Flushed >= min(before.Held.Position.Offset, at.Offset), max(0, int64(at.Offset-s.Flushed))
+			if replay := in.replays[s.PID]; s.Replayed > 0 {
+				stuck := replay.isStuck(s.Replayed, s.Flushed)
+				f.CaughtUp, f.BytesUnapplied = f.CaughtUp && !stuck, max(0, int64(s.Flushed-s.Replayed))
+				replays[s.PID] = replay
+			}
 		} else if findSender(senders, copyName(m.Replica)).PID == 0 {
 			continue
 		} else if err := conn.QueryRow(ctx, `
@@ -162,6 +188,7 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 		}
 		followers = append(followers, f)
 	}
+	in.replays = replays
 	in.observe(func(o *observation) {
 		o.Held.Position, o.Followers, o.healthyAt, o.starts = at, followers, time.Now(), 0
 	})
@@ -171,14 +198,25 @@ func (in *instance) reportFollowers(ctx context.Context, conn *pgx.Conn, c shard
 	return nil
 }
 
-// upkeep repairs settings and slots. Its errors are no reason to replace the primary.
-func (p *primary) upkeep(ctx context.Context, conn *pgx.Conn) {
-	module, err := p.in.inspectSettings(ctx, conn, "at its next hand-over: cairn shard transfer SHARD --to NODE")
-	if err == nil {
-		p.hasModule.Store(module)
+// upkeep repairs settings and slots. Its errors are no reason to replace the primary. Without a session that answers,
+// it still repairs the files, which may be what keeps the agent out.
+func (p *primary) upkeep(task context.Context, conn *pgx.Conn, answers bool) {
+	ctx, cancel := context.WithTimeout(task, queryTimeout)
+	defer cancel()
+	var err error
+	paused := p.in.state.Load().Paused
+	if answers {
+		var module bool
+		module, err = p.in.inspectSettings(ctx, conn, "at its next hand-over: cairn shard transfer SHARD --to NODE")
+		if err == nil {
+			p.hasModule.Store(module)
+		}
+		if err == nil && !paused {
+			err = p.repairSlots(ctx, conn)
+		}
 	}
-	if err == nil && !p.in.state.Load().Paused {
-		err = errors.Join(p.in.reconfigure(), p.repairSlots(ctx, conn))
+	if !paused && p.in.server.running() {
+		err = errors.Join(err, p.in.reconfigure())
 	}
 	if err != nil && ctx.Err() == nil {
 		p.in.log.Warn("upkeep of the primary failed", "error", err)

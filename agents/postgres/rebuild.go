@@ -133,7 +133,8 @@ func (s *standby) baseBackup(ctx context.Context, to server, bytesPerSecond int6
 }
 
 func (s *standby) toolConninfo() string {
-	return s.conninfo(s.copy.Leader.Endpoint, copyName(s.copy.Replica), s.agent.passfile()) + " dbname=postgres tcp_user_timeout=10000 keepalives_idle=5"
+	return s.conninfo(s.copy.Leader.Endpoint, copyName(s.copy.Replica), s.agent.passfile()) +
+		" dbname=" + quoteOption(s.leader.conn.Config().Database) + " tcp_user_timeout=10000 keepalives_idle=5"
 }
 
 // blame turns the error of a tool into a refusal, unless the leader has gone.

@@ -31,16 +31,17 @@ var errNotRunning = errors.New("the server is not running")
 type pidFile struct {
 	pid, port int
 	socketDir string
+	status    string // starting, ready, standby or stopping
 }
 
 func (s server) path(name ...string) string { return filepath.Join(s.data, filepath.Join(name...)) }
 
 func (s server) readPIDFile() (p pidFile) {
 	data, _ := os.ReadFile(s.path("postmaster.pid")) // missing, or incomplete while the server starts
-	lines := append(strings.Split(string(data), "\n"), make([]string, 4)...)
+	lines := append(strings.Split(string(data), "\n"), make([]string, 7)...)
 	p.pid, _ = strconv.Atoi(lines[0])
 	p.port, _ = strconv.Atoi(lines[3])
-	p.socketDir = lines[4]
+	p.socketDir, p.status = lines[4], strings.TrimSpace(lines[7])
 	return p
 }
 
@@ -200,7 +201,8 @@ func (s server) rotateLog() error {
 	return errors.Join(copyFile(s.log, s.log+".1"), os.Truncate(s.log, 0))
 }
 
-// run runs one of PostgreSQL's programs, and returns its output. The program ends with ctx, and with the agent.
+// run runs one of PostgreSQL's programs, and returns its output, also if it fails. The program ends with ctx, and
+// with the agent.
 func (s server) run(ctx context.Context, program string, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, filepath.Join(s.bin, program), args...)
 	var stderr bytes.Buffer
@@ -209,7 +211,7 @@ func (s server) run(ctx context.Context, program string, args ...string) (string
 	cmd.WaitDelay = queryTimeout
 	out, err := cmd.Output()
 	if err != nil {
-		return "", fmt.Errorf("%s: %w: %s", program, err, strings.Join(strings.Fields(stderr.String()), " "))
+		return string(out), fmt.Errorf("%s: %w: %s", program, err, strings.Join(strings.Fields(stderr.String()), " "))
 	}
 	return string(out), nil
 }

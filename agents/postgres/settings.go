@@ -208,6 +208,7 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 		"wal_receiver_timeout":   "10s",
 		"wal_sender_timeout":     "10s",
 	}
+	p["update_process_title"] = "on" // shows that a login waits for a lock
 	p["listen_addresses"], p["unix_socket_directories"] = in.host, a.cfg.Directory
 	if st.Adopted != 0 {
 		p["listen_addresses"], p["unix_socket_directories"] = st.Addresses, st.Sockets

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"syscall"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -23,6 +24,7 @@ type standby struct {
 	stuckSince time.Time // since when the leader is ready, and the attached copy does not stream
 	replayed   uint64    // as of the last sample
 	replayedAt time.Time // when that has last changed, or was unknown
+	replay     replayProgress
 	lastUpkeep time.Time
 	restarting bool // it holds the leader's restart lock
 }
@@ -103,6 +105,9 @@ func (s *standby) step(ctx context.Context) error {
 		if err := s.runServer(ctx, st); err != nil {
 			return err
 		}
+		if s.isHung() {
+			return errors.Join(errors.New("the server accepts no connections"), s.stop(ctx, "it accepts no connections"))
+		}
 		if s.sample(ctx) {
 			return s.onStreaming(ctx)
 		}
@@ -152,8 +157,12 @@ func (s *standby) runServer(ctx context.Context, st *state) error {
 func (s *standby) sample(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
+	if s.state.Load().Attached != s.copy.Epoch { // a lock of the former primary lasts until the standby streams again
+		ctx, cancel = s.unlessLocked(ctx, queryTimeout)
+		defer cancel()
+	}
 	var r struct {
-		Streaming                bool
+		Streaming, Silent        bool
 		Timeline                 shard.Epoch
 		Flushed, Replayed, Heard uint64
 		Receiver                 int
@@ -162,13 +171,21 @@ func (s *standby) sample(ctx context.Context) bool {
 	if err == nil {
 		err = conn.QueryRow(ctx, `
 			select coalesce(status = 'streaming' and slot_name = $1, false), coalesce(received_tli, 0), coalesce(flushed_lsn - '0/0', 0)::int8,
-			       coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::int8, coalesce(latest_end_lsn - '0/0', 0)::int8, coalesce(pid, 0)
-			from (select) one left join pg_stat_wal_receiver on true`, slotName(s.copy.Replica)).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard, &r.Receiver)
+			       coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::int8, coalesce(latest_end_lsn - '0/0', 0)::int8,
+			       coalesce(pid, 0), coalesce(now() - last_msg_receipt_time >
+			                nullif(current_setting('wal_receiver_timeout')::interval, '0'), false)
+			from (select) one left join pg_stat_wal_receiver on true`, slotName(s.copy.Replica),
+		).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard, &r.Receiver, &r.Silent)
+	}
+	// A receiver that is stopped cannot enforce its timeout, and says "streaming" after its leader has given up on it.
+	if receiver := readProcess(r.Receiver); r.Silent && receiver.isStopped() && !s.state.Load().Paused {
+		s.log.Warn("ending the WAL receiver, which is stopped", "pid", receiver.pid)
+		receiver.terminate()
 	}
 	if err != nil || r.Replayed != s.replayed {
 		s.replayed, s.replayedAt = r.Replayed, time.Now()
 	}
-	streaming := err == nil && r.Streaming && r.Timeline == s.source.Timeline
+	streaming := err == nil && r.Streaming && !r.Silent && r.Timeline == s.source.Timeline
 	// A receiver says "streaming" as soon as it is connected, also if the leader is about to refuse it. It must have got a message, or have lasted.
 	accepted := r.Heard > 0 || r.Receiver == s.receiver
 	s.receiver = r.Receiver
@@ -176,7 +193,9 @@ func (s *standby) sample(ctx context.Context) bool {
 		o.activity, o.streaming = "connecting", streaming && accepted && s.state.Load().Phase == whole
 		if streaming {
 			o.healthyAt, o.starts = time.Now(), 0
-			o.lag = max(0, int64(r.Heard-r.Replayed))
+			if o.lag, o.stuckAt = max(0, int64(r.Heard-r.Replayed)), 0; s.replay.isStuck(r.Replayed, r.Flushed) {
+				o.stuckAt = r.Replayed
+			}
 			// A receiver starts at the beginning of a segment, and reports that until the leader has sent new WAL.
 			o.Held.Position, o.Held.Heard = shard.Position{Epoch: r.Timeline, Offset: max(r.Flushed, r.Replayed)}, shard.Position{Epoch: r.Timeline, Offset: r.Heard}
 		}
@@ -221,11 +240,15 @@ func (s *standby) create(ctx context.Context) error {
 // attach lets a fenced standby stream, unless it has WAL that the leader lacks. Such a standby must not even connect: it would report its own LSNs as flushed.
 // A recovering copy is not checked: it may need the stream before it accepts sessions, and no rule counts its copyName. diagnose finds out if it has diverged.
 func (s *standby) attach(ctx context.Context) error {
+	if !s.state.Load().Paused {
+		s.server.signalAll("", syscall.SIGCONT) // the new leader may need this standby for its first commit
+	}
 	if s.state.Load().Phase == whole {
-		at, err := s.localPosition(ctx)
+		end, err := s.localPosition(ctx)
 		if err != nil {
 			return err
 		}
+		at := end.Position
 		// WAL beyond the fork that was not replayed may be only part of a record. One restart may save the rewind: then only complete records count.
 		if s.diverged(at) && !s.diverged(shard.Position{Epoch: at.Epoch, Offset: s.replayed}) && s.lastStart.Before(s.started) {
 			return errors.Join(progress("restarting"), s.stop(ctx, "its WAL may end within a record"))
@@ -236,15 +259,29 @@ func (s *standby) attach(ctx context.Context) error {
 	return errors.Join(progress("connecting"), s.update(func(st *state) { st.Attached = s.copy.Epoch }))
 }
 
-// localPosition fails while the standby replays local files.
-func (s *standby) localPosition(ctx context.Context) (shard.Position, error) {
-	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
-	defer cancel()
-	conn, err := s.local.get(ctx)
-	if err != nil {
-		return shard.Position{}, err
+// localPosition returns the end of the standby's WAL. If the WAL has diverged, it fails until the server has replayed
+// all local files: pg_rewind undoes only what the server is known to have replayed.
+func (s *standby) localPosition(ctx context.Context) (walEnd, error) {
+	if s.state.Load().Phase != whole { // its files may have gaps
+		ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+		defer cancel()
+		return s.queryEnd(ctx)
 	}
-	return s.finalPosition(ctx, conn)
+	end, err := s.finalPosition(ctx)
+	if err != nil || end.noSession == nil || !s.diverged(end.Position) {
+		return end, err
+	}
+	if s.replayed = end.replayed; end.replayed >= end.Offset {
+		return end, nil
+	}
+	before := s.server.startup()
+	if err := wait(ctx, tick); err != nil {
+		return end, err
+	}
+	if now := s.server.startup(); now.pid == 0 || now.isActive() || now.work != before.work {
+		return end, progress("replaying its local WAL")
+	}
+	return end, errors.Join(progress("restarting"), s.stop(ctx, "only a shutdown records how far it has replayed"))
 }
 
 func (s *standby) diverged(at shard.Position) bool {
@@ -259,8 +296,8 @@ func (s *standby) diagnose(ctx context.Context) error {
 	if time.Since(s.stuckSince) < stuckAfter {
 		return progress("connecting")
 	}
-	at, err := s.localPosition(ctx)
-	switch {
+	end, err := s.localPosition(ctx)
+	switch at := end.Position; {
 	case err != nil && s.state.Load().Rewinds > 0 && s.cannotCompleteRewind(ctx):
 		return s.clone(ctx, "the leader does not have the WAL that completes the rewind")
 	case err != nil:
@@ -269,6 +306,8 @@ func (s *standby) diagnose(ctx context.Context) error {
 		return s.rewind(ctx, at)
 	case s.leaderLacks(ctx, at.Offset):
 		return s.clone(ctx, "the leader no longer has the WAL from "+formatLSN(at.Offset))
+	case end.noSession != nil:
+		return fmt.Errorf("the agent cannot query the server: %w", end.noSession)
 	case time.Since(s.replayedAt) < stuckAfter:
 		return progress("replaying its local WAL")
 	case time.Since(s.replayedAt) > restartAfter && time.Since(s.stuckSince) > restartAfter || s.server.newestHistory() > at.Epoch+1 && at.Epoch < s.source.Timeline:

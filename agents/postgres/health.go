@@ -1,0 +1,193 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// Health
+//
+// A failover ends all sessions, so a primary is replaced only on evidence that its clients are not served:
+//
+//   - its postmaster accepts no connections (watchPostmaster), or
+//   - it does not answer the agent, which waits for no lock, and it makes no progress (silence), or
+//   - its commits wait for a write of the WAL that does not end (checkWAL).
+//
+// An error is an answer. It shows that an administrator has taken something from the agent, such as a connection slot.
+
+// watchPostmaster keeps instance.hung up to date until ctx ends. The agent's sessions cannot show that the postmaster
+// hangs: they are open already.
+func (in *instance) watchPostmaster(ctx context.Context) {
+	for wait(ctx, probeInterval) == nil {
+		answered := make(chan struct{})
+		go func() {
+			defer close(answered)
+			for !in.acceptsConnection(ctx) && wait(ctx, tick) == nil {
+			}
+		}()
+		if pid, hung := in.awaitPostmaster(answered); hung {
+			in.hung.Store(int64(pid))
+			<-answered
+		}
+		in.hung.Store(0)
+	}
+}
+
+// awaitPostmaster waits for the answer to a probe. It counts ticks, so that a pause of the whole machine does not
+// count. A postmaster that works, as in a storm of connections, gets busyFactor times as long.
+func (in *instance) awaitPostmaster(answered <-chan struct{}) (pid int, hung bool) {
+	before := readProcess(in.server.readPIDFile().pid)
+	for waited := time.Duration(0); waited < in.agent.cfg.UnresponsiveAfter; {
+		select {
+		case <-answered:
+			return 0, false
+		case <-time.After(tick):
+		}
+		if now := readProcess(before.pid); now.state == "R" || now.work != before.work {
+			waited += tick / busyFactor
+		} else {
+			waited += tick
+		}
+	}
+	return before.pid, true
+}
+
+// isHung reports whether the present postmaster has accepted no connection for too long.
+func (in *instance) isHung() bool {
+	pid := in.hung.Load()
+	return pid != 0 && pid == int64(in.server.readPIDFile().pid) && in.server.running()
+}
+
+// acceptsConnection connects to the clients' port, sends nothing, and waits until the server closes the connection.
+// That needs the postmaster and a new process, but no login, which a lock could block. If the port is unreachable from
+// this machine, the Unix socket decides. The result is true if the agent cannot tell.
+func (in *instance) acceptsConnection(ctx context.Context) bool {
+	file := in.server.readPIDFile()
+	switch {
+	case !in.server.running() || file.status == "" || file.status == "starting":
+		return true
+	case file.status == "stopping": // a smart shutdown refuses logins, and lasts as long as any session
+		return false
+	}
+	dialer := net.Dialer{Timeout: probeInterval}
+	conn, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(in.host, fmt.Sprint(in.port)))
+	if err != nil {
+		conn, err = dialer.DialContext(ctx, "unix", filepath.Join(file.socketDir, fmt.Sprint(".s.PGSQL.", file.port)))
+	}
+	if err != nil {
+		return !errors.Is(err, syscall.EAGAIN) // its backlog is full
+	}
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	if half, ok := conn.(interface{ CloseWrite() error }); ok && half.CloseWrite() == nil {
+		_, _ = io.Copy(io.Discard, conn) // a reset is an answer too
+	}
+	return true
+}
+
+// watchConnections fails when the primary's postmaster hangs.
+func (p *primary) watchConnections(ctx context.Context) error {
+	for wait(ctx, tick) == nil {
+		if p.in.isHung() && !p.in.state.Load().Paused {
+			return fmt.Errorf("the primary was stopped because it did not answer for %s: it accepts no connections",
+				p.in.agent.cfg.UnresponsiveAfter)
+		}
+	}
+	return ctx.Err()
+}
+
+// silence is the state of a server at the time when an attempt to query it has timed out.
+type silence struct {
+	processes []process
+	walTime   time.Time // of the last write to the WAL
+	excused   bool      // the agent waits for a lock, or cannot know
+}
+
+func (in *instance) observeSilence() *silence {
+	s := &silence{processes: in.server.inspect(), excused: in.server.agentWaitsForLock()}
+	if titles, set := in.agent.settings.Load().Parameters["update_process_title"]; set && titles != "on" {
+		s.excused = true
+	}
+	for _, path := range in.server.walFiles(strings.Repeat("?", 24)) {
+		if info, err := os.Stat(path); err == nil && info.ModTime().After(s.walTime) {
+			s.walTime = info.ModTime()
+		}
+	}
+	return s
+}
+
+// hangsSince reports whether the server has made no progress between two attempts in a row. The second attempt uses a
+// new session, so a single stuck process does not count.
+func (s *silence) hangsSince(earlier *silence) bool {
+	if earlier == nil || earlier.excused || s.excused || !s.walTime.Equal(earlier.walTime) {
+		return false
+	}
+	return !slices.ContainsFunc(s.processes, func(p process) bool {
+		i := slices.IndexFunc(earlier.processes, func(e process) bool { return e.pid == p.pid })
+		return p.state == "R" || i >= 0 && p.isSession() && p.work != earlier.processes[i].work
+	})
+}
+
+// errWALStalled ends a primary that still answers queries, but cannot commit.
+var errWALStalled = errors.New("the primary was stopped because it could not write its WAL")
+
+// checkWAL fails if processes have waited for the WAL for too long, while none was flushed. It is called once per tick.
+func (p *primary) checkWAL(ctx context.Context, conn *pgx.Conn, flushed bool) error {
+	waits := false
+	if !flushed {
+		if err := conn.QueryRow(ctx, `
+			select exists (select from pg_stat_get_activity(null) where lower(wait_event) in ('walwrite', 'walsync'))`,
+		).Scan(&waits); err != nil {
+			return err
+		}
+	}
+	if p.walStall += tick; !waits || p.in.state.Load().Paused {
+		p.walStall = 0
+	}
+	if limit := busyFactor * p.in.agent.cfg.UnresponsiveAfter; p.walStall >= limit {
+		return fmt.Errorf("%w for %s: check its disk", errWALStalled, limit)
+	}
+	return nil
+}
+
+// endStoppedSenders ends the WAL senders of standbys that have been stopped for too long. Such a sender cannot enforce
+// wal_sender_timeout, and keeps its slot, so its standby could never connect again.
+func (p *primary) endStoppedSenders(senders []sender) {
+	stopped := map[int]time.Duration{}
+	for _, s := range senders {
+		if process := readProcess(s.PID); strings.HasPrefix(s.Name, "cairn_") && process.isStopped() {
+			stopped[s.PID] = p.stoppedSenders[s.PID] + tick
+			if stopped[s.PID] > p.in.agent.cfg.UnresponsiveAfter && !p.in.state.Load().Paused {
+				p.in.log.Warn("ending a WAL sender that is stopped", "pid", s.PID, "standby", s.Name)
+				process.terminate()
+				delete(stopped, s.PID)
+			}
+		}
+	}
+	p.stoppedSenders = stopped
+}
+
+// replayProgress detects a replay that does not advance although WAL waits for it.
+type replayProgress struct {
+	lsn   uint64
+	since time.Time
+}
+
+// isStuck records a sample, and reports whether the replay has stayed at one LSN for stuckAfter.
+func (r *replayProgress) isStuck(replayed, flushed uint64) bool {
+	if replayed != r.lsn || replayed >= flushed || r.since.IsZero() {
+		r.lsn, r.since = replayed, time.Now()
+	}
+	return time.Since(r.since) > stuckAfter
+}

@@ -1,0 +1,95 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"golang.org/x/sync/semaphore"
+)
+
+// Codes of SQLSTATE.
+const (
+	invalidAuthorization = "28000"
+	unknownDatabase      = "3D000"
+	tooManyConnections   = "53300"
+	closedDatabase       = "55000"
+)
+
+// login opens a session. If the database postgres was dropped or closed, it uses the oldest other one. It stays in
+// template1 only if there is none, because a session there blocks CREATE DATABASE.
+func (a *Agent) login(ctx context.Context, conninfo string) (*pgx.Conn, error) {
+	conn, err := a.loginOnce(ctx, conninfo)
+	if !hasCode(err, unknownDatabase, closedDatabase) {
+		return conn, err
+	}
+	if cfg, parseErr := pgconn.ParseConfig(conninfo); parseErr != nil || cfg.Database != "postgres" {
+		return nil, err
+	}
+	template, templateErr := a.loginOnce(ctx, conninfo+" dbname=template1")
+	if templateErr != nil {
+		return nil, err
+	}
+	var name string
+	err = template.QueryRow(ctx, `
+		select datname from pg_database where datallowconn and datconnlimit <> -2 order by datistemplate, oid limit 1`,
+	).Scan(&name) // the limit -2 marks a database whose drop was interrupted
+	if err := errors.Join(err, template.Close(ctx)); err != nil {
+		return nil, err
+	}
+	return a.loginOnce(ctx, conninfo+" dbname="+quoteOption(name))
+}
+
+// loginOnce opens a session, unless maxPendingLogins earlier logins are still unanswered.
+//
+// A login that waits for a lock on a catalog keeps its connection slot even if the client has gone, so retries would
+// use up max_connections. Therefore a login continues after ctx has ended, until the server answers or exits.
+func (a *Agent) loginOnce(ctx context.Context, conninfo string) (*pgx.Conn, error) {
+	cfg, err := pgx.ParseConfig(conninfo)
+	if err != nil {
+		return nil, err
+	}
+	cfg.ConnectTimeout = 0 // cfg.DialFunc keeps it
+	entry, _ := a.logins.LoadOrStore(conninfo, semaphore.NewWeighted(maxPendingLogins))
+	pending := entry.(*semaphore.Weighted)
+	if err := pending.Acquire(ctx, 1); err != nil {
+		return nil, loginTimeout{err}
+	}
+	type result struct {
+		conn *pgx.Conn
+		err  error
+	}
+	done := make(chan result)
+	go func() {
+		defer pending.Release(1)
+		conn, err := pgx.ConnectConfig(context.WithoutCancel(ctx), cfg)
+		select {
+		case done <- result{conn, err}:
+		case <-ctx.Done():
+			(&session{conn: conn}).close()
+		}
+	}()
+	select {
+	case r := <-done:
+		return r.conn, r.err
+	case <-ctx.Done():
+		return nil, loginTimeout{ctx.Err()}
+	}
+}
+
+// loginTimeout is the error of a login that the server has neither accepted nor refused.
+type loginTimeout struct{ cause error }
+
+func (loginTimeout) Error() string {
+	return "a login gets no answer: look for a lock on a system catalog"
+}
+
+func (e loginTimeout) Unwrap() error { return e.cause }
+
+// hasCode reports whether the server has answered with one of the given codes of SQLSTATE.
+func hasCode(err error, codes ...string) bool {
+	e, ok := errors.AsType[*pgconn.PgError](err)
+	return ok && slices.Contains(codes, e.Code)
+}

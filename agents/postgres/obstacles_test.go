@@ -1,0 +1,296 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// These tests take from the agent what an administrator or a failure can take: sessions, databases and processes.
+
+func impatient(m *machine) { m.config["unresponsive_after"] = "2s" }
+
+// dialAs opens a session that lasts until the end of the test.
+func (m *machine) dialAs(user, database string) (*pgx.Conn, error) {
+	return pgx.Connect(m.c.Context(), fmt.Sprintf("postgres://%s@%s:6432/%s?sslmode=disable", user, m.ip, database))
+}
+
+// lockCatalog locks a table on the primary, and returns the session that holds the lock when the given standbys have
+// replayed it. The lock of VACUUM FULL is the same.
+func (m *machine) lockCatalog(table string, standbys ...*machine) *pgx.Conn {
+	m.c.Helper()
+	holder := m.session()
+	oid, err := query(holder, "select '"+table+"'::regclass::oid")
+	m.c.must(err)
+	const flush = "select pg_switch_wal()"
+	// Each session prepares its statements, because it cannot read the catalog later.
+	var observers []*pgx.Conn
+	locked := func(conn *pgx.Conn) error {
+		var found bool
+		err := conn.QueryRow(m.c.Context(), "select exists (select from pg_lock_status() where relation = "+oid+
+			" and mode = 'AccessExclusiveLock' and granted)").Scan(&found)
+		if err == nil && !found {
+			return errors.New("no lock")
+		}
+		return err
+	}
+	for _, s := range standbys {
+		observers = append(observers, s.session())
+		_ = locked(observers[len(observers)-1])
+	}
+	_, err = query(holder, "begin", "lock "+table, flush)
+	m.c.must(err)
+	for _, conn := range observers {
+		m.c.await("the lock on a standby", func() error { return locked(conn) })
+	}
+	return holder
+}
+
+func (m *machine) awaitLog(text string) {
+	m.c.Helper()
+	m.c.await("the log of "+m.name, func() error { return contains(m.read("pg/agent.log"), text) })
+}
+
+// wantPrimary checks that the given postmaster has led all the time.
+func (m *machine) wantPrimary(postmaster int, during string) {
+	m.c.Helper()
+	if err := m.check("/primary"); err != nil || m.postmaster() != postmaster {
+		m.c.Fatalf("%s: the primary was replaced (%v):\n%s", during, err, tail(m.read("pg/agent.log"), 5))
+	}
+}
+
+func TestFailoverDuringCatalogLock(t *testing.T) {
+	c := startCluster(t, nil)
+	first := c.primary()
+	first.exec("insert into t values ('a')")
+	first.lockCatalog("pg_class", c.others(first)...)
+	first.killPostmaster()
+	c.awaitRows("a")
+
+	// This lock also blocks replication connections. Only one standby has the last row, which starts a new segment,
+	// and the former primary has a tail that it cannot show to its agent.
+	second := c.primary()
+	behind, ahead := c.others(second)[0], c.others(second)[1]
+	behind.kill()
+	second.exec("select pg_switch_wal()", "insert into t values ('b')")
+	holder := second.lockCatalog("pg_authid", ahead)
+	second.signal("walsender", syscall.SIGSTOP)
+	_, err := query(holder, "insert into t values ('tail')", "select pg_switch_wal()")
+	c.must(err)
+	second.kill()
+	behind.start()
+	if p := c.successor(second); p != ahead {
+		t.Errorf("%s leads, want %s, which has the last commit", p.name, ahead.name)
+	}
+	ahead.exec("insert into t values ('c')")
+	second.start()
+	c.awaitRows("a,b,c")
+	second.wantLog("msg=rewinding", 1)
+	second.wantLog("the rewind failed", 0)
+}
+
+func TestPrimaryOutlastsObstaclesOfItsAgent(t *testing.T) {
+	c := startCluster(t, func(m *machine) { impatient(m); m.parameters["max_connections"] = 20 })
+	p := c.primary()
+	postmaster, admin := p.postmaster(), p.session()
+	do := func(conn *pgx.Conn, statements ...string) {
+		t.Helper()
+		_, err := query(conn, statements...)
+		c.must(err)
+	}
+	const (
+		evict = `select pg_terminate_backend(pid) from pg_stat_get_activity(null)
+			where application_name = 'cairn-postgres'`
+		outlast = "select pg_sleep(4)" // twice unresponsive_after
+	)
+
+	do(admin, "begin", "lock pg_authid", evict, outlast, outlast)
+	if n := p.signal("[local] authentication", 0); n > 2 {
+		t.Errorf("%d logins of the agent wait for the lock, want at most 2", n)
+	}
+	c.awaitOutput("shard show pg/0", "the primary keeps running, but the agent cannot query it")
+	do(admin, "commit")
+	p.wantPrimary(postmaster, "a lock on pg_authid")
+
+	var hogs []*pgx.Conn
+	c.await("a refusal of the agent", func() error {
+		do(admin, evict)
+		for conn, err := p.dial(0); err == nil; conn, err = p.dial(0) {
+			hogs = append(hogs, conn)
+		}
+		if n := p.signal("[local]", 0); n > 0 {
+			return fmt.Errorf("it has %d sessions", n)
+		}
+		return nil
+	})
+	do(admin, outlast)
+	p.wantPrimary(postmaster, "no free connection slot")
+	for _, conn := range hogs {
+		c.must(conn.Close(context.Background()))
+	}
+
+	// The agent must also work without these: it hands over, and the standbys follow.
+	c.must(os.Remove(p.path("pg/.s.PGSQL.6432")))
+	do(admin, "create database app", "create role other superuser login", "create role guest",
+		"alter role cairn set role guest", "alter role cairn set session_preload_libraries = missing",
+		"alter role "+superuser()+" nologin")
+	app, err := p.dialAs("other", "app")
+	c.must(err)
+	do(app, "drop database postgres with (force)", evict, outlast)
+	p.wantPrimary(postmaster, "no socket, superuser or database postgres")
+	next := c.others(p)[0]
+	c.transfer(next)
+	next.killPostmaster()
+	c.awaitOutput("events --kind leader-changed", "failover from "+next.name)
+	c.healthy()
+}
+
+func TestFailoverToStandbysWithoutFreeSlots(t *testing.T) {
+	const slots = 12
+	c := startCluster(t, func(m *machine) { m.parameters["max_connections"] = slots })
+	for _, free := range []int{0, 1} { // one slot suffices for the promotion, but not for the agents of the standbys
+		old := c.healthy()
+		var hogs []*pgx.Conn
+		for _, m := range c.others(old) {
+			m.signal("cairn-postgres\x00run", syscall.SIGSTOP)
+			m.signal("[local]", syscall.SIGTERM)
+			m.signal("postgres: cairn ", syscall.SIGTERM)
+			for range slots - free {
+				c.await("a session", func() error {
+					conn, err := m.dial(0)
+					if err == nil {
+						hogs = append(hogs, conn)
+					}
+					return err
+				})
+			}
+			m.signal("cairn-postgres\x00run", syscall.SIGCONT)
+		}
+		old.kill()
+		c.successor(old).exec(fmt.Sprintf("insert into t values ('%d')", free))
+		for _, conn := range hogs {
+			_ = conn.Close(context.Background()) // the agent may have ended it
+		}
+		old.start()
+	}
+	c.awaitRows("0,1")
+}
+
+func TestServerThatClientsCannotUseIsReplaced(t *testing.T) {
+	c := startCluster(t, impatient)
+	first := c.primary()
+	c.must(syscall.Kill(first.postmaster(), syscall.SIGSTOP))
+	c.awaitOutput("events", "it accepts no connections")
+
+	second := c.healthy()
+	standby := c.others(second)[0]
+	c.must(syscall.Kill(standby.postmaster(), syscall.SIGSTOP))
+	standby.awaitLog(`msg="stopping the server" shard=0 reason="it accepts no connections"`)
+
+	c.healthy()
+	c.pause()
+	c.must(syscall.Kill(second.postmaster(), syscall.SIGSTOP))
+	c.await("a failing health check", func() error {
+		return contains(fmt.Sprint(second.check("/primary")), "unresponsive")
+	})
+	c.must(syscall.Kill(second.postmaster(), syscall.SIGCONT))
+	c.await("a passing health check", func() error { return second.check("/primary") })
+	c.cairn("shard", "resume", "pg/0")
+
+	// During commit_delay, a session holds the lock that is needed to write the WAL.
+	writer := c.healthy().session()
+	p := c.primary()
+	_, err := query(writer, "set commit_siblings = 0", "set commit_delay = 100000")
+	c.must(err)
+	go func() {
+		for err := error(nil); err == nil; {
+			_, err = query(writer, "insert into t values ('slow')")
+		}
+	}()
+	done := make(chan error, 1)
+	go func() {
+		for conn, err := p.dial(0); ; _, err = query(conn, "insert into t values ('waits')") {
+			if err != nil {
+				done <- err
+				return
+			}
+		}
+	}()
+	c.await("a process that is stopped while it writes the WAL", func() error {
+		c.must(syscall.Kill(int(writer.PgConn().PID()), syscall.SIGSTOP))
+		got, err := p.query("select pg_sleep(0.3)",
+			"select count(*) > 0 from pg_stat_activity where lower(wait_event) = 'walwrite'")
+		if err = errors.Join(err, contains(got, "t")); err != nil {
+			c.must(syscall.Kill(int(writer.PgConn().PID()), syscall.SIGCONT))
+		}
+		return err
+	})
+	c.awaitOutput("events", "it could not write its WAL")
+	<-done
+	c.primary().exec("insert into t values ('new')")
+}
+
+func TestStoppedReplicationProcessesAreReplaced(t *testing.T) {
+	c := startCluster(t, func(m *machine) { impatient(m); m.parameters["wal_receiver_timeout"] = "3s" })
+	p := c.primary()
+	postmaster := p.postmaster()
+	p.stallReplication()
+	p.exec("insert into t values ('a')")
+	c.awaitRows("a")
+	for _, m := range c.others(p) {
+		m.signal("walreceiver", syscall.SIGSTOP)
+	}
+	p.exec("insert into t values ('b')")
+	c.awaitRows("a,b")
+	p.wantPrimary(postmaster, "stopped senders and receivers")
+
+	for _, m := range c.others(p) { // neither may delay a failover
+		m.signal("walreceiver", syscall.SIGSTOP)
+		m.signal("postgres: startup", syscall.SIGSTOP)
+	}
+	p.kill()
+	c.successor(p).exec("insert into t values ('c')")
+}
+
+func TestStandbyWithReplayLagIsShownAndNotElected(t *testing.T) {
+	c := startCluster(t, nil)
+	for round := range 3 { // either standby may lead the range first
+		old := c.healthy()
+		slow, quick := c.others(old)[round%2], c.others(old)[1-round%2]
+		slow.signal("postgres: startup", syscall.SIGSTOP)
+		old.exec("insert into t values ('" + strconv.Itoa(round) + "')")
+		c.await("the lag", func() error {
+			out, err := c.try("shard", "show", "pg/0", "-o", "json")
+			var view struct {
+				Members []struct {
+					State  string
+					Lag    int `json:"lag_bytes"`
+					Replay int `json:"replay_lag_bytes"`
+				}
+			}
+			err = errors.Join(err, json.Unmarshal([]byte(out), &view))
+			var got []string
+			for _, m := range view.Members {
+				got = append(got, fmt.Sprintf("%s %d %t", m.State, m.Lag, m.Replay > 0))
+			}
+			return errors.Join(err, contains(strings.Join(got, ","), "behind 0 true", "caught up 0 false"))
+		})
+		old.signal("walsender", syscall.SIGSTOP) // the standbys keep their equal positions
+		old.kill()
+		if p := c.successor(old); p != quick {
+			t.Fatalf("round %d: %s leads, want %s, which has replayed everything", round, p.name, quick.name)
+		}
+		old.start()
+	}
+	c.awaitRows("0,1,2")
+}

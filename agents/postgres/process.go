@@ -1,0 +1,93 @@
+package postgres
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+)
+
+// process is what the kernel knows about one of a server's processes. Unlike a query, reading it needs no session.
+type process struct {
+	pid   int
+	title string
+	state string // as ps shows it
+	work  uint64 // page faults and CPU time; only its changes have a meaning
+}
+
+// Titles of processes. The optional part is cluster_name.
+var (
+	startupTitle = regexp.MustCompile(`^postgres: (.*: )?startup( recovering .*| waiting.*)?$`)
+	senderTitle  = regexp.MustCompile(`^postgres: (.*: )?walsender `)
+	sessionTitle = regexp.MustCompile(`^postgres: .* (\S+\(\d+\)|\[local\])( |$)`)
+	// agentWaitsTitle matches a session that may be an agent's, while it waits for a lock. That includes its login.
+	agentWaitsTitle = regexp.MustCompile(`( \[local\]| ` + agentRole + ` .*\(\d+\)) .*waiting$`)
+)
+
+// readProcess returns a process without a state if it has exited.
+func readProcess(pid int) process {
+	title, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
+	stat, _ := os.ReadFile(fmt.Sprintf("/proc/%d/stat", pid))
+	p := process{pid: pid, title: strings.TrimRight(string(title), "\x00 ")}
+	const minorFaults, majorFaults, userTime, systemTime = 7, 9, 11, 12 // counted from the state; see proc_pid_stat(5)
+	if fields := strings.Fields(string(stat[bytes.LastIndexByte(stat, ')')+1:])); len(fields) > systemTime {
+		p.state = fields[0]
+		for _, i := range []int{minorFaults, majorFaults, userTime, systemTime} {
+			n, _ := strconv.ParseUint(fields[i], 10, 64) // the kernel writes numbers
+			p.work += n
+		}
+	}
+	return p
+}
+
+// inspect returns the processes of the server.
+func (s server) inspect() (all []process) {
+	for _, pid := range s.processes() {
+		all = append(all, readProcess(pid))
+	}
+	return all
+}
+
+// startup returns the process that replays WAL, or the zero process.
+func (s server) startup() process {
+	for _, p := range s.inspect() {
+		if startupTitle.MatchString(p.title) {
+			return p
+		}
+	}
+	return process{}
+}
+
+// agentWaitsForLock reports whether a session that may be an agent's waits for a lock.
+func (s server) agentWaitsForLock() bool {
+	return slices.ContainsFunc(s.inspect(), func(p process) bool { return agentWaitsTitle.MatchString(p.title) })
+}
+
+// endClientSessions terminates all sessions except those of agents on other nodes and of replication.
+func (s server) endClientSessions() {
+	for _, p := range s.inspect() {
+		if p.isSession() && !strings.Contains(p.title, ": "+agentRole+" ") {
+			p.terminate()
+		}
+	}
+}
+
+func (p process) isSession() bool {
+	return sessionTitle.MatchString(p.title) && !senderTitle.MatchString(p.title)
+}
+
+// isStopped reports whether a signal or a debugger has stopped the process.
+func (p process) isStopped() bool { return p.state == "T" || p.state == "t" }
+
+// isActive reports whether the process runs, or waits for a CPU or for the disk.
+func (p process) isActive() bool { return p.state == "R" || p.state == "D" }
+
+// terminate asks the process to exit, also if it is stopped.
+func (p process) terminate() {
+	_ = syscall.Kill(p.pid, syscall.SIGTERM) // it may have exited
+	_ = syscall.Kill(p.pid, syscall.SIGCONT)
+}

@@ -1,0 +1,186 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// promote ends the recovery of a whole copy, and returns a session on the new primary. Until then it needs no session.
+func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err error) {
+	if err := errors.Join(in.configure(role{}), in.ensureRunning(ctx)); err != nil {
+		return nil, err
+	}
+	in.server.signalAll("", syscall.SIGCONT) // no other copy can lead at this epoch
+	local := session{open: in.connectFirst}
+	defer func() {
+		if err != nil {
+			local.close()
+		}
+	}()
+	at, restart, err := in.inspectStandby(ctx, &local)
+	if err != nil {
+		return nil, err
+	}
+	// A server that has the history file of a timeline that it never reached would record that timeline as the
+	// parent of the new one.
+	if restart || in.server.newestHistory() > at.Epoch {
+		local.close()
+		if err := in.restartForPromotion(ctx, at.Epoch); err != nil {
+			return nil, err
+		}
+	}
+	if err := errors.Join(in.markPrimary(c), in.server.reserveTimelines(at.Epoch, shard.Epoch(c.History))); err != nil {
+		return nil, err
+	}
+	if err := in.awaitPromotion(ctx, c, &local); err != nil {
+		return nil, fmt.Errorf("promote the server: %w", err)
+	}
+	return local.conn, makeRoom(ctx, local.conn, sessionsPerCopy*len(c.Members))
+}
+
+// makeRoom ends just enough sessions of clients, idle ones first, to free a number of connection slots. Sessions
+// outlast the promotion, and a standby whose agent cannot log in would never acknowledge a commit.
+func makeRoom(ctx context.Context, conn *pgx.Conn, slots int) error {
+	_, err := conn.Exec(ctx, `
+		with clients as (select * from pg_stat_get_activity(null) where backend_type = 'client backend')
+		select pg_terminate_backend(pid) from (
+			select pid from clients where application_name <> $1 order by state = 'idle' desc, backend_start desc
+			limit greatest(0, (select count(*) from clients) + $2 - current_setting('max_connections')::int)) excess`,
+		applicationName, slots)
+	return err
+}
+
+// connectFirst opens a session on a server that is about to lead. If clients have taken all connection slots, it ends
+// their sessions: the agent and the standbys must get in before any client can commit.
+func (in *instance) connectFirst(ctx context.Context) (*pgx.Conn, error) {
+	conn, err := in.connect(ctx)
+	if hasCode(err, tooManyConnections) {
+		in.log.Warn("ending the sessions of clients", "reason", "they leave no connection slot for the promotion")
+		in.server.endClientSessions()
+	}
+	return conn, err
+}
+
+// inspectStandby returns the position of a standby, or an error if it could not lead. restart reports that parameters
+// wait for a restart. If the server grants no session, they wait for the next promotion.
+func (in *instance) inspectStandby(ctx context.Context, local *session) (at shard.Position, restart bool, err error) {
+	soon, cancel := in.unlessLocked(ctx, queryTimeout)
+	defer cancel()
+	_ = poll(soon, func() (bool, error) {
+		_, err = local.get(soon)
+		return err == nil || errors.Is(err, errNotRunning), nil
+	})
+	var pending []string
+	if err == nil {
+		pending, err = pendingRestart(soon, local.conn)
+	}
+	if restart = len(pending) > 0 && !in.state.Load().Paused; err == nil {
+		err = checkConfigFiles(soon, local.conn)
+	}
+	if err == nil && !restart {
+		err = in.checkListening(soon, local.conn)
+	}
+	if err != nil && (local.conn == nil || local.conn.IsClosed()) && in.server.running() {
+		in.log.Warn("promoting the server without a session", "reason", err)
+		err = in.parseConfigFiles(ctx)
+	}
+	if err != nil {
+		return at, false, err
+	}
+	end, err := in.finalPosition(ctx)
+	return end.Position, restart, err
+}
+
+// restartForPromotion applies pending parameters. Without hot standby, the server also accepts standbyLimits
+// below those of its former primary.
+func (in *instance) restartForPromotion(ctx context.Context, timeline shard.Epoch) error {
+	if err := in.stop(ctx, "restart before the promotion"); err != nil {
+		return err
+	}
+	if _, err := in.prepareStart(ctx); err != nil {
+		return err
+	}
+	return in.start(ctx, "--hot_standby=off", fmt.Sprint("--recovery_target_timeline=", timeline))
+}
+
+// awaitPromotion returns when a session shows that the server has left recovery. A login that waits for a lock of the
+// former primary continues at that moment.
+func (in *instance) awaitPromotion(ctx context.Context, c shard.Copy, local *session) error {
+	attempt, cancel := context.WithCancelCause(ctx)
+	stopped := make(chan struct{})
+	go func() {
+		defer close(stopped)
+		cancel(in.drivePromotion(attempt))
+	}()
+	err := poll(attempt, func() (bool, error) {
+		conn, err := local.get(attempt)
+		if errors.Is(err, errNotRunning) {
+			return false, err
+		} else if err != nil {
+			return false, nil
+		}
+		standby := true
+		if err = conn.QueryRow(attempt, "select pg_is_in_recovery()").Scan(&standby); err == nil && standby {
+			err = unblockReplay(attempt, conn)
+		}
+		if conn.IsClosed() { // replay ends sessions that are in its way
+			return false, nil
+		}
+		return !standby, err
+	})
+	cancel(err)
+	<-stopped
+	if err != nil {
+		return context.Cause(attempt)
+	}
+	var timeline uint64
+	if err := local.conn.QueryRow(ctx, "select "+sqlTimeline).Scan(&timeline); err == nil && timeline != c.History {
+		return fmt.Errorf("it chose timeline %d instead of %d", timeline, c.History)
+	}
+	return os.RemoveAll(in.server.path("promote"))
+}
+
+// drivePromotion requests the promotion, and removes what it waits for, until ctx ends. It fails if the server stays
+// idle, so that another copy, or this one after a restart, gets the chance to lead.
+//
+// It signals the server directly, because pg_ctl and pg_promote look at the result only ten times a second.
+func (in *instance) drivePromotion(ctx context.Context) error {
+	var before process
+	var idle time.Duration
+	looked := time.Now()
+	return poll(ctx, func() (bool, error) {
+		// The promotion deletes this file. Ask until then, because a server that is starting ignores the request.
+		if exists(in.server.path("standby.signal")) {
+			if err := os.WriteFile(in.server.path("promote"), nil, 0o600); err != nil {
+				return false, err
+			}
+			in.server.signal(syscall.SIGUSR1)
+		}
+		if time.Since(looked) < tick {
+			return false, nil
+		}
+		now := in.server.startup()
+		works := func(p process) bool { return p.isActive() && (!p.isSession() || now.pid == 0) }
+		if idle += tick; now.work != before.work || slices.ContainsFunc(in.server.inspect(), works) {
+			idle = 0
+		}
+		before, looked = now, time.Now()
+		if idle == promotionPatience && now.pid != 0 {
+			in.log.Warn("ending the sessions of clients", "reason", "the promotion may wait for one of them")
+			in.server.endClientSessions()
+		}
+		if limit := promotionPatience + in.agent.cfg.UnresponsiveAfter; idle > limit {
+			return false, fmt.Errorf("it has made no progress for %s: see %s", limit, in.server.log)
+		}
+		return false, nil
+	})
+}
