@@ -172,6 +172,7 @@ func (s *server) poll(ctx context.Context) error {
 	leads := own.Leader == own.Header.MemberId
 	s.update(func(st *shard.Status) {
 		st.Leader, st.Term, st.Bytes = 0, shard.Epoch(own.RaftTerm), own.DbSize
+		st.Warnings = own.Errors // such as the alarm NOSPACE, during which etcd answers but refuses all writes
 		st.Held = shard.Held{Position: shard.Position{Epoch: st.Term, Offset: own.RaftAppliedIndex}, Whole: true}
 		for _, m := range members {
 			// etcd reads own.Leader between Header.RaftTerm and RaftTerm. If the terms differ, the leader may belong to the earlier one.
