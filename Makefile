@@ -246,17 +246,19 @@ jepsen-shards: build ## test the shards of a database with all faults and more t
 JEPSEN_POSTGRES = bin/jepsen run --database postgres --nodes 3 --clients 12 --min-rate 50 --min-quiet-rate 20
 
 .PHONY: jepsen-postgres
-jepsen-postgres: ## test PostgreSQL with each fault, then with pairs of faults, and more than 200,000 transactions (root, PostgreSQL; 12 minutes)
+jepsen-postgres: ## test PostgreSQL with each fault, with pairs of faults, and beside a busy administrator (root, PostgreSQL; 20 minutes)
 	go build -o bin/jepsen ./cmd/jepsen
 	$(JEPSEN_POSTGRES) --for 300s --nemesis postgres,kill-all,pause-all --min-operations 200000 --report out/jepsen/$(JEPSEN_NAME)-postgres
 	$(JEPSEN_POSTGRES) --for 200s --nemesis postgres --mix --report out/jepsen/$(JEPSEN_NAME)-postgres-pairs
+	$(JEPSEN_POSTGRES) --for 120s --nemesis none --busy-admin --report out/jepsen/$(JEPSEN_NAME)-postgres-admin
+	$(JEPSEN_POSTGRES) --for 220s --nemesis postgres --busy-admin --report out/jepsen/$(JEPSEN_NAME)-postgres-admin-faults
 
 JEPSEN_QUICK_keys     = bin/jepsen run --for 130s --workload register,set,append,bank,monotonic,liveness --nemesis $(JEPSEN_NEMESIS)
 JEPSEN_QUICK_ranges   = bin/jepsen run --for 50s --workload spread,spread-append,spread-bank,cross-append,cross-bank --mix --nemesis splits-merges,kill-one
 JEPSEN_QUICK_members  = bin/jepsen run --for 60s --workload register,spread,placement,liveness --nemesis decommission-leader,rolling,fail-one,moves
 JEPSEN_QUICK_watch    = bin/jepsen run --for 50s --workload watch,spread-watch,lock,spread-lock --clients 60 --nemesis kill-leader,pause-leader,splits-merges
 JEPSEN_QUICK_shards   = bin/jepsen run --for 60s --database mixed --clients 12 --nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,restart-agent
-JEPSEN_QUICK_postgres = $(JEPSEN_POSTGRES) --for 50s --nemesis pg-kill-machine,pg-pause-machine,pg-isolate,pg-disk-full
+JEPSEN_QUICK_postgres = $(JEPSEN_POSTGRES) --for 50s --busy-admin --nemesis pg-kill-machine,pg-pause-machine,pg-isolate,pg-disk-full
 
 .PHONY: jepsen-quick
 jepsen-quick: build ## test a cluster of processes with random faults, splits, membership changes, watches, leases, shards and PostgreSQL for nine minutes (root)

@@ -33,6 +33,7 @@ type runFlags struct {
 	length, pause            time.Duration
 	workloads, nemeses       []string
 	mix, loopback, endurance bool
+	busyAdmin                bool
 	seed                     uint64
 	report, output           string
 	binary, database         string
@@ -73,6 +74,8 @@ then under each nemesis in turn. The history of each stage is checked. Nemeses t
 	fs.StringSliceVar(&f.nemeses, "nemesis", []string{"all"}, "`NAMES` or classes (F01) of nemeses, all, or none; with PostgreSQL, all is the same as postgres: the nemeses pg-*")
 	fs.StringVar(&f.database, "database", "", "run the spread workloads on the shards of a database; `MODE` is postgres or, for shardkv, embedded, agent (a process beside each node) or mixed")
 	fs.StringVar(&f.flaw, "flaw", "", "weaken PostgreSQL to see the run fail; `NAME` is no-module or local-commit")
+	fs.BoolVar(&f.busyAdmin, "busy-admin", false,
+		"with PostgreSQL: lock catalogs, exhaust connections, reload bad files and stop processes beside the faults")
 	fs.BoolVar(&f.mix, "mix", false, "inject pairs of nemeses instead of one after the other")
 	fs.BoolVar(&f.endurance, "endurance", false, "measure memory, files and latency after each stage, and fail if one keeps growing; uses the nemeses that can spare two nodes")
 	fs.DurationVar(&f.pause, "pause", 0, "pause of each client after each request, which limits the load")
@@ -130,6 +133,9 @@ func (f *runFlags) check() ([]linearizability.Kind, error) {
 	}
 	if f.flaw != "" && (database != jepsen.Postgres || !slices.Contains([]jepsen.Flaw{jepsen.NoModule, jepsen.LocalCommit}, jepsen.Flaw(f.flaw))) {
 		problems = append(problems, fmt.Errorf("invalid --flaw %s: use no-module or local-commit, with --database postgres", f.flaw))
+	}
+	if f.busyAdmin && database != jepsen.Postgres {
+		problems = append(problems, errors.New("--busy-admin needs --database postgres"))
 	}
 	if database == jepsen.Postgres && slices.Equal(f.nemeses, []string{"all"}) {
 		f.nemeses = []string{string(jepsen.Servers)}
@@ -237,7 +243,7 @@ func (f *runFlags) start(ctx context.Context, dir string, o jepsen.Options) (rep
 	stores := filepath.Join(dir, "cluster")
 	c, err := jepsen.Start(ctx, jepsen.Config{
 		Nodes: f.nodes, Dir: stores, Binary: f.binary, Loopback: f.loopback, Database: jepsen.Database(f.database), Flaw: jepsen.Flaw(f.flaw),
-		Endurance: f.endurance, Logger: f.logger,
+		Endurance: f.endurance, BusyAdmin: f.busyAdmin, Logger: f.logger,
 	})
 	if err != nil {
 		return nil, err
@@ -267,6 +273,10 @@ func summary(out io.Writer, dir string, r *jepsen.Report) error {
 	if r.Ranges > 0 {
 		fmt.Fprintf(&b, "  %d ranges at the end, %d splits, %d merges, %d moves, %d transfers, %d refused, %d without a response\n",
 			r.Ranges, r.Changes.Splits, r.Changes.Merges, r.Changes.Moves, r.Changes.Transfers, r.Changes.Refused, r.Changes.Unanswered)
+	}
+	if a := r.Admin; a != nil {
+		fmt.Fprintf(&b, "  chores of the administrator: %v\n", strings.TrimPrefix(fmt.Sprint(a.Chores), "map"))
+		fmt.Fprintf(&b, "  seconds until writes after each fault: %.1f\n", a.LeaderSeconds)
 	}
 	for _, s := range r.Skipped {
 		fmt.Fprintf(&b, "  skipped %s: %s\n", s.Nemesis, s.Why)

@@ -30,6 +30,8 @@ type Config struct {
 	Loopback bool
 	Database Database
 	Flaw     Flaw
+	// BusyAdmin adds an administrator who locks catalogs and makes mistakes. Database must be Postgres.
+	BusyAdmin bool
 	// Endurance makes Run an endurance run: see docs/endurance.md. Database must be Agent or empty.
 	Endurance bool
 	Logger    *slog.Logger
@@ -43,12 +45,13 @@ type Cluster struct {
 	logger      *slog.Logger
 	endurance   bool
 	splits      splitState
-	group       *shardGroup   // nil without a database
-	sql         *sqlClient    // the group's client; nil without PostgreSQL
-	sockets     string        // directory with short links to the nodes' directories
-	spare       *Node         // joins only in the nemesis join-one
-	concurrent  atomic.Bool   // concurrent nemeses are active
-	appKeyspace atomic.Uint64 // keyspace of application clients; 0 if not created yet
+	group       *shardGroup    // nil without a database
+	sql         *sqlClient     // the group's client; nil without PostgreSQL
+	admin       *administrator // nil without Config.BusyAdmin
+	sockets     string         // directory with short links to the nodes' directories
+	spare       *Node          // joins only in the nemesis join-one
+	concurrent  atomic.Bool    // concurrent nemeses are active
+	appKeyspace atomic.Uint64  // keyspace of application clients; 0 if not created yet
 
 	mu         sync.Mutex
 	operations operationCounts

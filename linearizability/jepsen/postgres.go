@@ -81,11 +81,17 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 	} else if out, err := exec.CommandContext(ctx, agent, "install-module", "--output", module).CombinedOutput(); err != nil {
 		return fmt.Errorf("compile the fencing module: %w\n%s", err, out)
 	}
+	if cfg.BusyAdmin {
+		c.admin = newAdministrator(c)
+	}
 	for _, n := range c.allNodes() {
 		m := c.network.machine(n.Index)
 		n.machine, n.endpoint = m, serverAddress(n.IP, 0)
 		file := filepath.Join(cfg.Dir, n.Name+".yaml")
 		n.args = append(n.args, "--postgres", file)
+		if cfg.BusyAdmin {
+			n.args = append(n.args, "--support-duration", adminLease.String())
+		}
 		text := fmt.Appendf(nil, postgresConfig, groupName, m.disk, n.endpoint, n.IP, password, module)
 		if err := errors.Join(os.WriteFile(file, text, 0o644), os.Mkdir(m.disk, 0o755), m.mount(0, diskBytes)); err != nil {
 			return err

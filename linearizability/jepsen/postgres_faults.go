@@ -50,7 +50,11 @@ const leaseTime = 600 * time.Millisecond
 func survived(begin beginFunc) beginFunc {
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 		what, heal, err := begin(ctx, c, r)
-		if err == nil && c.onlyNemesis() && pause(ctx, nil, leaseTime) {
+		switch {
+		case err != nil || !c.onlyNemesis():
+		case c.admin != nil:
+			c.admin.checkLeaders(ctx, what)
+		case pause(ctx, nil, leaseTime):
 			c.checkFailover(ctx, what, c.group.shards)
 		}
 		return what, heal, err

@@ -41,6 +41,7 @@ type Report struct {
 	Skipped           []Skip                      `json:"skipped"`
 
 	Growth []*growth.Quantity `json:"growth,omitempty"` // of an endurance run
+	Admin  *AdminReport       `json:"busy_admin,omitempty"`
 
 	Bands   []Band       `json:"bands"`
 	Leaders []LeaderMark `json:"leaders"`

@@ -190,6 +190,9 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 		r.checkHealthy(ctx)
 		r.checkOperations()
 	}
+	if r.cluster.admin != nil {
+		r.cluster.admin.finish(r.report)
+	}
 	for _, err := range r.cluster.Findings() {
 		r.report.fail(-1, "processes", "%v", err)
 	}

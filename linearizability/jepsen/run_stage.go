@@ -124,7 +124,7 @@ func (r *run) drive(ctx context.Context, s stage, l *clientPool, rep *StageRepor
 		close(ended)
 	}()
 	var p phases
-	err := r.rounds(ctx, s, l, rand, rep, &p)
+	err := r.withAdmin(ctx, rand, &p, func() error { return r.rounds(ctx, s, l, rand, rep, &p) })
 	close(stop)
 	<-ended
 	r.rates(s, rep, p)
@@ -148,6 +148,20 @@ func (r *run) drive(ctx context.Context, s stage, l *clientPool, rep *StageRepor
 		return r.within(ctx, func(ctx context.Context) error { return eventually(ctx, c.copiesIdentical) })
 	}
 	return nil
+}
+
+// withAdmin runs the rounds of a stage beside the busy administrator, if there is one.
+func (r *run) withAdmin(ctx context.Context, rand *base.Rand, p *phases, rounds func() error) error {
+	if r.cluster == nil || r.cluster.admin == nil {
+		return rounds()
+	}
+	stop := r.cluster.admin.start(ctx, rand)
+	err := rounds()
+	if stop(); err != nil {
+		return err
+	}
+	check := func(ctx context.Context) error { return r.cluster.admin.checkNoFailover(ctx, r.start, p.quiet) }
+	return r.within(ctx, func(ctx context.Context) error { return eventually(ctx, check) })
 }
 
 // within runs a phase without faults, with the recovery limit as its timeout.
@@ -190,6 +204,10 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 	var failed error
 	if r.cluster != nil {
 		r.cluster.concurrent.Store(len(rd.Nemeses) > 1)
+		if admin := r.cluster.admin; admin != nil {
+			admin.paused.Store(true)
+			defer admin.paused.Store(false)
+		}
 	}
 	for _, n := range rd.Nemeses {
 		at := r.now()

@@ -1,0 +1,184 @@
+package jepsen
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/shard"
+)
+
+// The busy administrator works on each shard of PostgreSQL while the clients run. Its chores are not faults: they must
+// cause no failover, and must not delay one. A chore that is in progress continues during a fault. The next one starts
+// after the recovery, so that a new lock is not mistaken for a missing leader.
+
+const (
+	// choreTime is how long a chore lasts. It exceeds the agent's unresponsive_after.
+	choreTime = 7 * time.Second
+	// chorePause separates two chores, so that clients get their turn.
+	chorePause = 500 * time.Millisecond
+	// leaderLimit is the time after which a shard must accept writes, from the moment at which a copy could lead.
+	leaderLimit = 10 * time.Second
+	// adminLease replaces the default lease. A machine that runs all nodes can stall for longer than the default, and
+	// the check would blame the administrator for the failover.
+	adminLease = time.Second
+	// choreAttempts is the number of failures after which a chore that never succeeded counts as ineffective.
+	choreAttempts = 3
+)
+
+// AdminReport describes the work of the busy administrator.
+type AdminReport struct {
+	Chores        map[string]int `json:"chores"`         // those that had their effect, by name
+	LeaderSeconds []float64      `json:"leader_seconds"` // for each fault: until all shards accepted writes
+}
+
+// administrator is safe for concurrent use.
+type administrator struct {
+	c           *Cluster
+	paused      atomic.Bool // no chore starts
+	failingOver atomic.Bool // from a fault until all shards accept writes
+
+	mu       sync.Mutex
+	report   AdminReport
+	failures map[string][]error        // by chore
+	started  [postgresShards]int       // number of chores
+	repaired [postgresShards]time.Time // when a postgresql.conf was last corrected
+}
+
+func newAdministrator(c *Cluster) *administrator {
+	return &administrator{c: c, report: AdminReport{Chores: map[string]int{}}, failures: map[string][]error{}}
+}
+
+// start starts the chores. The result ends them, and returns when their effects are undone.
+func (a *administrator) start(ctx context.Context, r *base.Rand) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
+	var wg sync.WaitGroup
+	for _, id := range a.c.group.shards {
+		r := base.NewRand(r.Uint64())
+		wg.Go(func() {
+			for pause(ctx, nil, chorePause) {
+				if a.repairFiles(id); !a.paused.Load() { // a clone or rewind may have kept a bad line
+					a.work(ctx, id, r)
+				}
+			}
+		})
+	}
+	return func() {
+		cancel()
+		wg.Wait()
+	}
+}
+
+// work does the next chore on a shard. The shards start at different places of the list, and each goes through it.
+func (a *administrator) work(ctx context.Context, id shard.ID, r *base.Rand) {
+	all := chores()
+	a.mu.Lock()
+	chore := all[(a.started[id]+int(id)*len(all)/postgresShards)%len(all)]
+	a.started[id]++
+	a.mu.Unlock()
+	primary, standbys := a.c.copiesOf(id)
+	if primary == nil || len(standbys) == 0 {
+		return
+	}
+	w := workplace{administrator: a, id: id, rand: r, primary: primary, standby: pick(r, standbys)}
+	a.c.logger.Info("chore started", "shard", id, "chore", chore.name,
+		"primary", primary.Name, "standby", w.standby.Name)
+	limit, cancel := context.WithTimeout(ctx, choreTime)
+	defer cancel()
+	err := chore.do(w, limit)
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if err == nil {
+		a.report.Chores[chore.name]++
+	} else if ctx.Err() == nil && !a.paused.Load() {
+		a.failures[chore.name] = append(a.failures[chore.name], err)
+	}
+}
+
+// copiesOf returns the nodes of a shard's primary and standbys.
+func (c *Cluster) copiesOf(id shard.ID) (primary *Node, standbys []*Node) {
+	route := c.group.routes.Route(id)
+	for _, n := range c.Nodes {
+		if n.endpoint == route.Leader.Endpoint {
+			primary = n
+		} else if slices.ContainsFunc(route.Copies, func(m shard.Member) bool { return m.Endpoint == n.endpoint }) {
+			standbys = append(standbys, n)
+		}
+	}
+	return primary, standbys
+}
+
+// checkLeaders records a violation unless each shard accepts a write within leaderLimit after a fault. With one copy
+// gone, a shard needs both others, and a server with a bad postgresql.conf can neither lead nor follow a new leader.
+// So the time counts from the correction of such a file.
+func (a *administrator) checkLeaders(ctx context.Context, fault string) {
+	injected := time.Now()
+	a.failingOver.Store(true)
+	defer a.failingOver.Store(false)
+	ctx, cancel := context.WithTimeout(ctx, choreTime+2*leaderLimit)
+	defer cancel()
+	if !pause(ctx, nil, adminLease+leaseTime) { // until then, a write may succeed at the former primary
+		return
+	}
+	took := make([]time.Duration, postgresShards)
+	var wg sync.WaitGroup
+	for _, id := range a.c.group.shards {
+		wg.Go(func() {
+			err := a.c.group.waitServing(ctx, []shard.ID{id})
+			a.mu.Lock()
+			took[id] = min(time.Since(injected), time.Since(a.repaired[id]))
+			a.mu.Unlock()
+			if err != nil || took[id] > leaderLimit {
+				a.c.violated("a leader soon after a fault",
+					"%s; shard %d accepted no write for %.1f s, want at most %s: %v",
+					fault, id, took[id].Seconds(), leaderLimit, err)
+			}
+		})
+	}
+	wg.Wait()
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.report.LeaderSeconds = append(a.report.LeaderSeconds, slices.Max(took).Seconds())
+}
+
+// checkNoFailover records a violation for each failover in the given intervals, which are relative to start.
+func (a *administrator) checkNoFailover(ctx context.Context, start time.Time, quiet []interval) error {
+	filter := &eventpb.Filter{Group: groupName, Kinds: []eventpb.Kind{eventpb.Kind_KIND_LEADER_CHANGED}}
+	var resp *clusterpb.ListEventsResponse
+	err := a.c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) (err error) {
+		resp, err = cl.ListEvents(ctx, &clusterpb.ListEventsRequest{Filter: filter})
+		return err
+	})
+	if err != nil || len(resp.Unreachable) > 0 {
+		return errors.Join(err, fmt.Errorf("list the failovers: nodes %v do not answer", resp.GetUnreachable()))
+	}
+	for _, e := range resp.Events {
+		at := time.UnixMicro(e.UnixMicros).Sub(start)
+		isQuiet := slices.ContainsFunc(quiet, func(i interval) bool { return i.from <= at && at < i.to })
+		if isQuiet && e.Message != "planned hand-over" {
+			a.c.violated("no failover without a fault", "shard %d at %.1f s: %s", e.GetShard(), at.Seconds(), e.Message)
+		}
+	}
+	return nil
+}
+
+// finish adds the administrator's work to a report.
+func (a *administrator) finish(rep *Report) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	rep.Admin = &a.report
+	for name, errs := range a.failures {
+		if a.report.Chores[name] == 0 && len(errs) >= choreAttempts {
+			rep.fail(-1, "chores have an effect", "%s always failed: %v", name, errors.Join(errs...))
+		}
+	}
+}
+
+func pick[T any](r *base.Rand, from []T) T { return from[r.Int63n(int64(len(from)))] }
