@@ -82,6 +82,9 @@ type Hub struct {
 	polls     []*source // sources that may have to pull
 	resolving []*part   // lost parts whose range was asked for
 
+	unsent  int       // of all streams
+	starved []*stream // streams that are full because of WatchQueuedBytes
+
 	ready  []*stream // streams with room and parked watches
 	looked int       // number of events examined for them in this step
 	group  []*watch  // buffer of resumeParked, as is parked
@@ -122,6 +125,7 @@ func (h *Hub) CloseStream(id StreamID) {
 		h.abandon(w)
 	}
 	st.list, st.byID, st.parked, st.creating = nil, nil, nil, nil
+	h.free(st.unsent)
 }
 
 // Create starts a watch with the given ID; if it is 0, the hub chooses one. The responses come as Outs, Created first.

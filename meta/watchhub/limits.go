@@ -14,6 +14,10 @@ const (
 	// WatchStreamBytes limits the queued data of a stream, in addition to one response. If the client is slower, the stream pauses until half is
 	// sent, and continues from memory or the engine. It equals 160 ms of the throughput of one of ten connections with 5,000 watches at full rate.
 	WatchStreamBytes = 2 << 20
+	// WatchQueuedBytes limits the queued data of all streams; shared events count for each. Beyond it, a stream pauses
+	// at watchReducedBytes, which clients that keep up with small events do not reach, until a quarter is sent.
+	WatchQueuedBytes  = 256 << 20
+	watchReducedBytes = 64 << 10
 	// watchTailBytes limits the recent events cached for one watched range, and watchTailsBytes those of all ranges: some seconds of a loaded range.
 	// Resumed or briefly slow watches are served without reading the engine.
 	watchTailBytes  = 4 << 20

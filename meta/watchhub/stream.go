@@ -11,17 +11,18 @@ import (
 // pulls. While some are parked, a watch that gets events is parked behind them. So a slow reader costs one queue, delays no other stream, and
 // starves none of its own watches.
 type stream struct {
-	id     StreamID
-	ks     base.KeyspaceID // of all its watches
-	list   []*watch
-	byID   map[int64]*watch // nil while there are few
-	nextID int64
-	unsent int
-	full   bool
-	parked []parking // FIFO; some may have ended since
-	large  []*cursor // cursors that send a large revision and wait for room, or for the owner
-	ready  bool      // in Hub.ready
-	gone   bool
+	id      StreamID
+	ks      base.KeyspaceID // of all its watches
+	list    []*watch
+	byID    map[int64]*watch // nil while there are few
+	nextID  int64
+	unsent  int
+	full    bool
+	parked  []parking // FIFO; some may have ended since
+	large   []*cursor // cursors that send a large revision and wait for room, or for the owner
+	ready   bool      // in Hub.ready
+	gone    bool
+	starved bool // in Hub.starved
 
 	owner    *watch // it is being sent a large revision, and no other watch is sent anything: see large.go
 	deferred []Out  // responses that wait for the owner; none has events
@@ -94,6 +95,9 @@ func (h *Hub) emit(st *stream, o Out) {
 	o.Stream = st.id
 	o.Bytes += outBytes + len(o.Reason)
 	st.unsent += o.Bytes
+	if !st.gone {
+		h.unsent += o.Bytes
+	}
 	st.full = st.full || st.unsent >= h.cfg.StreamBytes
 	h.eff.Out = append(h.eff.Out, o)
 }
@@ -104,10 +108,42 @@ func (h *Hub) Sent(id StreamID, bytes int) {
 	if st == nil {
 		return
 	}
-	if st.unsent -= bytes; st.full && st.unsent <= h.cfg.StreamBytes/2 {
+	st.unsent -= bytes
+	h.reopen(st)
+	h.free(bytes)
+}
+
+// Starved reports whether streams are paused because the queues of all streams are too long. The owner of the hub
+// should then close the streams whose clients have stopped reading.
+func (h *Hub) Starved() bool { return len(h.starved) > 0 }
+
+// reopen continues a full stream, if it has room again.
+func (h *Hub) reopen(st *stream) {
+	if st.full && !st.starved && !st.gone && st.unsent <= h.cfg.StreamBytes/2 {
 		st.full = false
 		h.continueLarge(st)
 		h.resume(st)
+	}
+}
+
+// starve marks a stream as full, if the hub has no room for a further response of the given size.
+func (h *Hub) starve(st *stream, bytes int) {
+	if h.unsent >= WatchQueuedBytes && st.unsent+bytes > watchReducedBytes && !st.full && st.owner == nil {
+		st.full, st.starved = true, true
+		h.starved = append(h.starved, st)
+	}
+}
+
+// free releases queue space of the hub.
+func (h *Hub) free(bytes int) {
+	if h.unsent -= bytes; h.unsent > WatchQueuedBytes/4*3 {
+		return
+	}
+	starved := h.starved
+	h.starved = nil
+	for _, st := range starved {
+		st.starved = false
+		h.reopen(st)
 	}
 }
 
@@ -219,6 +255,7 @@ func (h *Hub) deliver(c *cursor, events []*Event) {
 // watches of the stream are parked: these come first, and sending more events at once costs less.
 func (h *Hub) sendBatches(w *watch, batches []batch, prev bool, next base.Revision) bool {
 	for i, b := range batches {
+		h.starve(w.stream, b.bytes)
 		if st := w.stream; st.owner != w && (st.full || len(st.parked) > 0 || st.owner != nil) {
 			h.park(w, b.first)
 			return false

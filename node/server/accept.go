@@ -34,11 +34,15 @@ type accepted struct {
 	net.Conn // for reading and writing
 	caller   caller.Caller
 	slot     *openfiles.Slot // nil within the process
+	receiver *receiver       // likewise
 }
 
 // Close implements net.Conn.
 func (a *accepted) Close() error {
 	defer a.slot.Release()
+	if a.receiver != nil {
+		defer a.receiver.close()
+	}
 	return a.Conn.Close()
 }
 
@@ -62,12 +66,13 @@ type doorway struct {
 	acceptor Acceptor // nil: all connections are plain
 	waiting  *sync.Map
 	slots    *openfiles.Table // of all listeners
+	backlog  *backlog
 }
 
 func newDoorway(a Acceptor, logger *slog.Logger) doorway {
 	files := openfiles.Limit()
 	slots := openfiles.NewTable(files/openfiles.ClientsShare, files/openfiles.SpareShare, logger)
-	return doorway{insecure.NewCredentials(), a, new(sync.Map), slots}
+	return doorway{insecure.NewCredentials(), a, new(sync.Map), slots, newBacklog(logger)}
 }
 
 // accept verifies the caller of a connection that starts with the given protocol. It returns what to hand to a server, and the protocol for choosing that.
@@ -101,6 +106,7 @@ func (d doorway) accept(
 			return nil, first, err
 		}
 	}
+	a.receiver = d.backlog.newReceiver(raw, first == protocolHTTP)
 	d.waiting.Store(handed, a)
 	return handed, first, nil
 }

@@ -161,17 +161,20 @@ func (s *Server) answer(ctx context.Context, req any, info *grpc.UnaryServerInfo
 		return nil, notAdmitted(ctx, info.FullMethod, err)
 	}
 	start := time.Now()
-	resp, err := s.handle(withPass(ctx, pass), pass, handler)
+	room := s.newReservation(ctx, info.FullMethod)
+	defer room.cancel()
+	resp, err := s.handle(withPass(ctx, pass), pass, &room, handler)
 	err = failed(ctx, info.FullMethod, err)
 	s.keyspaceCounts.record(pass, time.Since(start), err)
 	pass.End(err)
-	return resp, err
+	if err != nil {
+		return nil, err
+	}
+	return room.attach(resp), nil
 }
 
-// handle runs the handler of an admitted call, and limits its time. A client request takes at most
-// Config.RequestTimeout, whatever its deadline: a client that would wait longer is better served by another node. One
-// that may visit many ranges takes until the client's deadline, if there is one.
-func (s *Server) handle(ctx context.Context, pass *auth.Pass, handler grpc.UnaryHandler) (any, error) {
+// handle runs the handler of an admitted call, and checks that the caller may see the response.
+func (s *Server) handle(ctx context.Context, pass *auth.Pass, room *reservation, handler grpc.UnaryHandler) (any, error) {
 	method, req := pass.Method.Name, pass.Request
 	if clientRequest(method) {
 		if err := s.checkLeader(ctx, req); err != nil {
@@ -185,16 +188,26 @@ func (s *Server) handle(ctx context.Context, pass *auth.Pass, handler grpc.Unary
 		var release func()
 		ctx, release = s.guard(pass.Last(ctx), req)
 		defer release()
-	} else if _, limited := ctx.Deadline(); clientRequest(method) && !unbounded(method) && !(limited && manyRanges(method)) {
+	}
+	resp, err := room.respond(ctx, req, func() (any, error) { return s.limit(ctx, method, req, handler) })
+	s.services.setRouteTrailer(ctx, req)
+	if err == nil {
+		err = pass.Release(ctx, resp)
+	}
+	return resp, err
+}
+
+// limit runs a handler, and limits its time. A client request takes at most Config.RequestTimeout, whatever its
+// deadline: a client that would wait longer is better served by another node. One that may visit many ranges takes
+// until the client's deadline, if there is one.
+func (s *Server) limit(ctx context.Context, method string, req any, handler grpc.UnaryHandler) (any, error) {
+	_, hasDeadline := ctx.Deadline()
+	if clientRequest(method) && !waitsForClients(method) && !unbounded(method) && !(hasDeadline && manyRanges(method)) {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeoutCause(ctx, s.services.RequestTimeout, errServerTimeout)
 		defer cancel()
 	}
 	resp, err := handler(ctx, req)
-	s.services.setRouteTrailer(ctx, req)
-	if err == nil {
-		err = pass.Release(ctx, resp)
-	}
 	if err != nil {
 		return nil, timedOut(ctx, err)
 	}
@@ -227,8 +240,9 @@ func (s *Server) answerStream(srv any, ss grpc.ServerStream, info *grpc.StreamSe
 	if pass.Method.Needs == auth.Node {
 		return s.handleStream(srv, ss, info, handler) // nothing to check in its messages
 	}
-	ctx := pass.Last(withPass(ss.Context(), pass))
-	err = s.handleStream(srv, &checkedStream{ServerStream: ss, ctx: ctx, pass: pass}, info, handler)
+	room := s.newReservation(ss.Context(), info.FullMethod)
+	ctx := pass.Last(withPass(context.WithValue(ss.Context(), reservationKey{}, &room), pass))
+	err = s.handleStream(srv, &checkedStream{ServerStream: ss, ctx: ctx, pass: pass, room: &room}, info, handler)
 	if err != nil && context.Cause(ctx) == auth.ErrReduced {
 		return auth.ErrReduced
 	}

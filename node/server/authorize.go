@@ -183,6 +183,7 @@ type checkedStream struct {
 	grpc.ServerStream
 	ctx  context.Context
 	pass *auth.Pass
+	room *reservation
 }
 
 // refusedMessage is the error for a message that failed its check. The stream can continue.
@@ -215,14 +216,20 @@ func (s *checkedStream) SendMsg(m any) error {
 	if err := s.pass.Send(s.ctx, m); err != nil {
 		return err
 	}
-	return s.ServerStream.SendMsg(m)
+	if size := sizeOf(m); !s.room.tryHold(size) {
+		if err := s.room.await(s.ctx, size); err != nil {
+			return err
+		}
+	}
+	return s.ServerStream.SendMsg(s.room.attach(m))
 }
 
 // The HTTP handler calls the gRPC server over a connection within the process. That connection, and no other, has the caller in a header. It is set from the
 // context of the HTTP request, and replaces whatever the client has sent.
 const (
-	gatewayCallerHeader = "cairn-caller-bin"
-	gatewayNetwork      = "bufconn"
+	gatewayCallerHeader  = "cairn-caller-bin"
+	gatewayNetwork       = "bufconn"
+	gatewayRequestHeader = "cairn-http-request" // the key in web.receivers
 )
 
 // forwardingCaller returns the options that make the HTTP handler's connection send the caller of each call's context.
@@ -232,6 +239,8 @@ func forwardingCaller() []grpc.DialOption {
 		md, _ := metadata.FromOutgoingContext(ctx)
 		md = metadata.Join(md)
 		md.Set(gatewayCallerHeader, string(raw))
+		request, _ := ctx.Value(httpRequestKey{}).(string)
+		md.Set(gatewayRequestHeader, request)
 		return metadata.NewOutgoingContext(ctx, md)
 	}
 	return []grpc.DialOption{
@@ -239,7 +248,11 @@ func forwardingCaller() []grpc.DialOption {
 			return next(with(ctx), method, req, reply, cc, opts...)
 		}),
 		grpc.WithStreamInterceptor(func(ctx context.Context, d *grpc.StreamDesc, cc *grpc.ClientConn, method string, next grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-			return next(with(ctx), d, cc, method, opts...)
+			stream, err := next(with(ctx), d, cc, method, opts...)
+			if r := httpConnOf(ctx).receiver; r != nil && err == nil {
+				stream = &gatewayStream{ClientStream: stream, receiver: r}
+			}
+			return stream, err
 		}),
 	}
 }

@@ -7,6 +7,7 @@ import (
 	_ "google.golang.org/grpc/encoding/proto" // registers the codec that this one wraps
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/transportpb"
 	"github.com/cairndb/cairn/meta/watchhub"
@@ -43,6 +44,9 @@ func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 
 // Marshal implements encoding.CodecV2.
 func (c codec) Marshal(v any) (mem.BufferSlice, error) {
+	if t, ok := v.(*tracked); ok {
+		return c.marshalTracked(t)
+	}
 	if r, ok := v.(*encoded); ok {
 		c.clients.sent.Add(uint64(r.message.Len()))
 		return r.message, nil
@@ -52,6 +56,20 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 		c.clients.sent.Add(uint64(out.Len()))
 	}
 	return out, err
+}
+
+// marshalTracked avoids gRPC's pool, whose buffers can be many times larger than the message that is counted.
+func (c codec) marshalTracked(t *tracked) (out mem.BufferSlice, err error) {
+	if e, ok := t.message.(*encoded); ok {
+		out = e.message
+	} else {
+		var raw []byte
+		raw, err = proto.Marshal(t.message.(proto.Message))
+		out = mem.BufferSlice{mem.SliceBuffer(raw)}
+	}
+	t.message = nil // the chunks refer to t
+	c.clients.sent.Add(uint64(out.Len()))
+	return t.split(out), err
 }
 
 // encoded is an encoded message. Its buffers are shared and belong to no pool. fixed and head hold a typical message, so that plan.encode can allocate

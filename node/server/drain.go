@@ -66,6 +66,7 @@ func (c *calls) close() {
 // GracefulStop sends GOAWAY to clients, drains the active calls, and then ends the remaining streams. Streams stay open until then, because calls may
 // wait for messages on streams between nodes. Stop aborts the draining.
 func (s *Server) GracefulStop() {
+	s.door.backlog.stop()
 	done := make(chan struct{})
 	go func() {
 		s.Server.GracefulStop()

@@ -7,7 +7,9 @@ import (
 	"math"
 	"net"
 	"net/http"
+	"strconv"
 	"sync"
+	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -27,6 +29,9 @@ type web struct {
 	once  *sync.Once         // starts serving inner
 	calls *calls             // requests, and the server of inner
 	end   context.CancelFunc // cancels all requests, including WebSockets, which http.Server no longer tracks
+
+	requests  atomic.Uint64 // numbers the requests
+	receivers sync.Map      // the *receiver of each running request, by its number
 }
 
 // AlsoHTTP makes the server answer HTTP/1 as well. handler gets an in-process connection to the server. AlsoHTTP must be called before Serve, at most
@@ -36,6 +41,7 @@ func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) 
 	conn, err := grpc.NewClient("passthrough:///this-node", append(forwardingCaller(),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return inner.DialContext(ctx) }),
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithStaticStreamWindowSize(gatewayWindowBytes), grpc.WithStaticConnWindowSize(base.ServerWindowBytes),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32), grpc.MaxCallSendMsgSize(math.MaxInt32)),
 	)...)
 	if err != nil {
@@ -56,7 +62,7 @@ func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) 
 				return
 			}
 			defer s.web.calls.end()
-			limited.ServeHTTP(w, r)
+			s.web.serve(limited, w, r)
 		}),
 		ConnContext:       httpConnContext,
 		ConnState:         httpConnState,
@@ -66,6 +72,20 @@ func (s *Server) AlsoHTTP(handler func(*grpc.ClientConn) (http.Handler, error)) 
 		ErrorLog:          slog.NewLogLogger(s.services.Logger.Handler(), slog.LevelDebug), // client errors
 	}}
 	return nil
+}
+
+type httpRequestKey struct{}
+
+// serve serves a request. The responses of its calls take room in the backlog of its connection.
+func (w *web) serve(h http.Handler, out http.ResponseWriter, r *http.Request) {
+	if to := httpConnOf(r.Context()).receiver; to != nil {
+		number := strconv.FormatUint(w.requests.Add(1), 10)
+		w.receivers.Store(number, to)
+		defer to.release(connBacklogBytes)
+		defer w.receivers.Delete(number)
+		r = r.WithContext(context.WithValue(r.Context(), httpRequestKey{}, number))
+	}
+	h.ServeHTTP(out, r)
 }
 
 // bodyBytes returns the maximum size of a request body for a maximum message size: base64 needs 4 characters for 3 bytes, and JSON may be indented. The

@@ -85,6 +85,17 @@ func (c *httpConn) Read(p []byte) (int, error) {
 	return n, err
 }
 
+// Write implements net.Conn. It writes in chunks, so that a client that reads slowly is seen to make progress.
+func (c *httpConn) Write(p []byte) (written int, err error) {
+	for err == nil && written < len(p) {
+		var n int
+		n, err = c.Conn.Write(p[written:min(written+responseChunkBytes, len(p))])
+		written += n
+		c.receiver.advance()
+	}
+	return written, err
+}
+
 // CloseWrite lets the server send an error before it closes a connection with unread data, which resets it.
 func (c *httpConn) CloseWrite() error {
 	if half, ok := c.Conn.(interface{ CloseWrite() error }); ok {

@@ -43,6 +43,22 @@ const (
 	// headerFieldsMax limits the fields of a header, each of which takes about 100 bytes even if it is empty. Apache
 	// and Envoy permit 100.
 	headerFieldsMax = 128
+	// connBacklogBytes and nodeBacklogBytes limit the responses that clients have not read yet. The former fills a link
+	// of 100 MB/s with a round trip of 300 ms.
+	connBacklogBytes = 32 << 20
+	nodeBacklogBytes = 128 << 20
+	// smallResponseBytes is the size up to which a response needs no room: less than the memory of its call. So leases,
+	// locks and health checks never wait.
+	smallResponseBytes = 4 << 10
+	// responseWeightMax is the most room that a response needs, so that a huge one does not delay all others.
+	responseWeightMax = connBacklogBytes / 4
+	// httpResponseCopies is the memory of a response over HTTP, in multiples of its size: the message, and its JSON.
+	httpResponseCopies = 3
+	// A client is stalled if it has not read responseChunkBytes within stallTimeout: ten slow round trips, and less
+	// than the time-out of the requests that wait for it. stallCheckInterval is how often that is checked meanwhile.
+	responseChunkBytes = 32 << 10
+	stallTimeout       = 3 * time.Second
+	stallCheckInterval = 250 * time.Millisecond
 	// scrapesInFlight limits concurrent scrapes of the metrics: two Prometheus servers, and some manual requests.
 	scrapesInFlight = 4
 	// MetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series, twice as many as all others of a node.
@@ -57,6 +73,8 @@ const (
 	healthTimeout = 500 * time.Millisecond
 	// gatewayPipeBytes is the buffer between the JSON gateway and the gRPC server in the same process: about one window.
 	gatewayPipeBytes = 256 << 10
+	// gatewayWindowBytes limits the messages of a stream that the gateway has received, but not yet written.
+	gatewayWindowBytes = 64 << 10
 	// fenceWait is how long a client request waits on a node that may not serve yet. A restarted node serves after some tens of milliseconds, or
 	// after an election if it was the leader of `sys`.
 	fenceWait = time.Second

@@ -24,18 +24,21 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 		return err
 	}
 	defer s.services.setRouteTrailer(out.Context(), req)
+	room := out.Context().Value(reservationKey{}).(*reservation)
+	defer room.cancel()
 	if req.CountOnly || !keyOrder(req) {
-		resp, err := s.Range(out.Context(), req)
+		result, err := room.read(out.Context(), func() (any, error) { return s.Range(out.Context(), req) })
 		if err != nil {
 			return err
 		}
+		resp := result.(*pb.RangeResponse)
 		return sendChunks(out, resp.Kvs, &pb.RangeResponse{Header: resp.Header, More: resp.More, Count: resp.Count})
 	}
 	ks := s.services.keyspace(out.Context())
 	if err := hideSecrets(ks, req.Key, &req.RangeEnd); err != nil {
 		return err
 	}
-	r := &rangeStream{s: s, ks: ks, out: out, page: proto.CloneOf(req), limit: req.Limit}
+	r := &rangeStream{s: s, ks: ks, out: out, room: room, page: proto.CloneOf(req), limit: req.Limit}
 	for {
 		if more, err := r.next(); err != nil || !more {
 			return err
@@ -45,9 +48,10 @@ func (s *kvService) RangeStream(req *pb.RangeRequest, out grpc.ServerStreamingSe
 
 // rangeStream is the state of a RangeStream call.
 type rangeStream struct {
-	s   *kvService
-	ks  base.KeyspaceID
-	out grpc.ServerStreamingServer[pb.RangeStreamResponse]
+	s    *kvService
+	ks   base.KeyspaceID
+	out  grpc.ServerStreamingServer[pb.RangeStreamResponse]
+	room *reservation
 
 	page  *pb.RangeRequest // the next request
 	limit int64            // 0: none
@@ -90,12 +94,16 @@ func (r *rangeStream) next() (bool, error) {
 	return true, sendChunks(r.out, kvs, nil)
 }
 
-// readPage reads a page with the time-out of a request.
-func (r *rangeStream) readPage() (*pb.RangeResponse, []byte, error) {
-	ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.s.services.RequestTimeout, errServerTimeout)
-	defer cancel()
-	resp, next, err := r.s.services.node().Router.Page(ctx, r.ks, r.page)
-	return resp, next, timedOut(ctx, err)
+// readPage reads a page with the time-out of a request, and holds room for sending it.
+func (r *rangeStream) readPage() (resp *pb.RangeResponse, next []byte, err error) {
+	result, err := r.room.read(r.out.Context(), func() (page any, err error) {
+		ctx, cancel := context.WithTimeoutCause(r.out.Context(), r.s.services.RequestTimeout, errServerTimeout)
+		defer cancel()
+		page, next, err = r.s.services.node().Router.Page(ctx, r.ks, r.page)
+		return page, timedOut(ctx, err)
+	})
+	resp, _ = result.(*pb.RangeResponse)
+	return resp, next, err
 }
 
 // countRest adds the number of keys from next on.

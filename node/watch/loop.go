@@ -1,17 +1,25 @@
 package watch
 
 import (
+	"cmp"
 	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/watchhub"
 )
+
+// errStalled is Unavailable, so that etcd's clients resume their watches.
+var errStalled = status.Error(codes.Unavailable, "watch consumer too slow, and other streams need the memory")
 
 // run is the loop: it passes the mail to the hub, steps it, and carries out the effects.
 func (w *Watches) run() {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	var p pace
+	var nextCheck base.Instant // for stalled streams
 	for {
 		select {
 		case <-w.in.signal:
@@ -28,13 +36,20 @@ func (w *Watches) run() {
 				it.do(w.hub)
 			}
 		}
+		now := w.cfg.Now()
 		for id, bytes := range mail.sent {
 			w.hub.Sent(id, bytes)
-			w.sent(id, bytes)
+			w.sent(id, bytes, now)
 		}
-		now := w.cfg.Now()
 		eff := w.hub.Step(now)
 		wake, open := p.next(now, w.carryOut(&eff), eff.Wake)
+		if w.hub.Starved() {
+			if now >= nextCheck {
+				w.endStalled(now)
+				nextCheck = now.Add(watchStallCheck)
+			}
+			wake = min(cmp.Or(wake, nextCheck), nextCheck)
+		}
 		if open {
 			w.in.open()
 		}
@@ -69,7 +84,7 @@ func (w *Watches) carryOut(eff *watchhub.Effects) (unbatched int) {
 // send passes each stream its responses, all at once. It returns how many responses it would have been if each stream had been sent its events one
 // by one.
 func (w *Watches) send(outs []watchhub.Out) (unbatched int) {
-	events := 0
+	events, now := 0, w.cfg.Now()
 	for i := range outs {
 		o := &outs[i]
 		s := w.streams[o.Stream]
@@ -85,6 +100,9 @@ func (w *Watches) send(outs []watchhub.Out) (unbatched int) {
 			w.counts.watches.Add(-1)
 		}
 		events += len(o.Events)
+		if s.unsent == 0 {
+			s.progress = now
+		}
 		if s.unsent += o.Bytes; s.unsent >= watchhub.WatchStreamBytes && !s.behind {
 			s.behind = true
 			w.counts.behind.Add(1)
@@ -115,14 +133,30 @@ func (w *Watches) send(outs []watchhub.Out) (unbatched int) {
 }
 
 // sent updates which streams are behind, by the same rule as the hub.
-func (w *Watches) sent(id watchhub.StreamID, bytes int) {
+func (w *Watches) sent(id watchhub.StreamID, bytes int, now base.Instant) {
 	s := w.streams[id]
 	if s == nil {
 		return
 	}
+	s.progress = now
 	if s.unsent -= bytes; s.behind && s.unsent <= watchhub.WatchStreamBytes/2 {
 		s.behind = false
 		w.counts.behind.Add(-1)
+	}
+}
+
+// endStalled ends the streams that have sent nothing of their queues for watchStall.
+func (w *Watches) endStalled(now base.Instant) {
+	ended := 0
+	for _, s := range w.streams {
+		if s.unsent > 0 && now.Sub(s.progress) >= watchStall {
+			s.sink.End(errStalled)
+			s.progress = now // it is closed soon
+			ended++
+		}
+	}
+	if ended > 0 {
+		w.cfg.Logger.Warn("ended watch streams whose clients do not read them", "streams", ended)
 	}
 }
 

@@ -51,7 +51,7 @@ func (c *Config) Validate() error {
 type Sink interface {
 	// Outs sends responses. It must not keep the slice after it has returned.
 	Outs([]watchhub.Out)
-	// End reports that the stream has ended.
+	// End reports that the stream has ended. It may be called again until the stream is closed.
 	End(error)
 }
 
@@ -128,6 +128,8 @@ type stream struct {
 	watches int64
 	unsent  int  // bytes that were not reported as sent
 	behind  bool // unsent has exceeded the limit
+
+	progress base.Instant // when bytes were last reported as sent, or there were none to send
 }
 
 // Open creates a stream. It returns base.ErrStopped when the node stops.

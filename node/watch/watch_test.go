@@ -113,7 +113,12 @@ func (s *sink) Outs(outs []watchhub.Out) {
 		s.got <- o
 	}
 }
-func (s *sink) End(err error) { s.ended <- err }
+
+func (s *sink) End(err error) {
+	if len(s.ended) == 0 {
+		s.ended <- err
+	}
+}
 
 func (s *sink) next(t *testing.T) watchhub.Out {
 	t.Helper()

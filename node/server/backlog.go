@@ -1,0 +1,176 @@
+package server
+
+import (
+	"context"
+	"log/slog"
+	"net"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// This file limits the memory of responses that clients have not read yet. gRPC queues a response of any size for each
+// stream, and net/http holds one for each connection. So a large response needs room in the backlog of its connection
+// and of the node, which it frees when it has been written to the socket. responses.go applies that to calls.
+
+// backlog is the room of a node. It is safe for concurrent use.
+type backlog struct {
+	room     *semaphore.Weighted
+	retained *semaphore.Weighted // for responses that wait for room, and cannot be computed again
+	logger   *slog.Logger
+	stopping context.Context // ends all waits
+	stop     context.CancelFunc
+
+	mu       sync.Mutex
+	holders  map[*receiver]struct{} // those with unread > 0
+	waiting  int                    // responses that wait for room
+	checking bool                   // a call of closeStalled is scheduled
+}
+
+// receiver is the room of a connection.
+type receiver struct {
+	backlog *backlog
+	socket  net.Conn
+	room    *semaphore.Weighted
+	http    bool
+
+	// Guarded by backlog.mu.
+	unread   int64     // held of both rooms
+	progress time.Time // when the client last read a chunk, or had nothing to read
+	closed   bool
+}
+
+func newBacklog(logger *slog.Logger) *backlog {
+	b := &backlog{
+		room:     semaphore.NewWeighted(nodeBacklogBytes),
+		retained: semaphore.NewWeighted(nodeBacklogBytes),
+		logger:   logger,
+		holders:  make(map[*receiver]struct{}),
+	}
+	b.stopping, b.stop = context.WithCancel(context.Background())
+	return b
+}
+
+func (b *backlog) newReceiver(socket net.Conn, http bool) *receiver {
+	return &receiver{backlog: b, socket: socket, room: semaphore.NewWeighted(connBacklogBytes), http: http}
+}
+
+// weight returns the room that a message of the given size needs.
+func (r *receiver) weight(size int) int64 {
+	if size <= smallResponseBytes {
+		return 0
+	}
+	if r.http {
+		size *= httpResponseCopies
+	}
+	return int64(min(size, responseWeightMax))
+}
+
+// tryAcquire takes room if that needs no wait, and reports whether it did.
+func (r *receiver) tryAcquire(n int64) bool {
+	if !r.room.TryAcquire(n) {
+		return false
+	}
+	if !r.backlog.room.TryAcquire(n) {
+		r.room.Release(n)
+		return false
+	}
+	r.hold(n)
+	return true
+}
+
+// acquire waits for room. It returns base.ErrStopped when the server stops.
+func (r *receiver) acquire(ctx context.Context, n int64) error {
+	b := r.backlog
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	defer context.AfterFunc(b.stopping, func() { cancel(base.ErrStopped) })()
+	if r.room.Acquire(ctx, n) != nil {
+		return context.Cause(ctx)
+	}
+	b.addWaiting(1)
+	defer b.addWaiting(-1)
+	if b.room.Acquire(ctx, n) != nil {
+		r.room.Release(n)
+		return context.Cause(ctx)
+	}
+	r.hold(n)
+	return nil
+}
+
+func (r *receiver) hold(n int64) {
+	r.backlog.mu.Lock()
+	defer r.backlog.mu.Unlock()
+	if r.unread == 0 {
+		r.progress = time.Now()
+		r.backlog.holders[r] = struct{}{}
+	}
+	if r.unread += n; r.closed {
+		r.releaseLocked(n)
+	}
+}
+
+// release frees up to n bytes of room.
+func (r *receiver) release(n int64) {
+	r.backlog.mu.Lock()
+	defer r.backlog.mu.Unlock()
+	r.releaseLocked(n)
+}
+
+func (r *receiver) releaseLocked(n int64) {
+	n = min(n, r.unread)
+	if r.unread -= n; r.unread == 0 {
+		delete(r.backlog.holders, r)
+	}
+	r.room.Release(n)
+	r.backlog.room.Release(n)
+}
+
+// advance records that a chunk was written to the socket.
+func (r *receiver) advance() {
+	r.backlog.mu.Lock()
+	defer r.backlog.mu.Unlock()
+	r.progress = time.Now()
+}
+
+// close frees all room. gRPC does not free the queued messages of a closed connection.
+func (r *receiver) close() {
+	r.backlog.mu.Lock()
+	defer r.backlog.mu.Unlock()
+	r.closed = true
+	r.releaseLocked(r.unread)
+}
+
+func (b *backlog) addWaiting(n int) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.waiting += n; b.waiting > 0 && !b.checking {
+		b.checking = true
+		time.AfterFunc(stallCheckInterval, b.closeStalled)
+	}
+}
+
+// closeStalled closes the connections whose clients have stopped reading, if other responses wait because of them.
+func (b *backlog) closeStalled() {
+	var stalled []*receiver
+	var bytes int64
+	b.mu.Lock()
+	for r := range b.holders {
+		if b.waiting > 0 && time.Since(r.progress) >= stallTimeout {
+			stalled, bytes = append(stalled, r), bytes+r.unread
+		}
+	}
+	b.checking = false
+	b.mu.Unlock()
+	if bytes >= nodeBacklogBytes/2 {
+		b.logger.Warn("closing connections whose clients do not read their responses",
+			"connections", len(stalled), "bytes", bytes, "example", stalled[0].socket.RemoteAddr().String())
+		for _, r := range stalled {
+			_ = r.socket.Close() // its server notices, and frees the room
+		}
+	}
+	b.addWaiting(0)
+}
