@@ -283,6 +283,7 @@ func (n *Node) newMember() (*member, error) {
 	}
 	m.authority = trust.NewAuthority(n.creds, m.router, max(n.cfg.BootstrapExpect-1, n.cfg.others()))
 	m.users = auth.NewStore(auth.StoreConfig{
+		Node:  self,
 		Guard: n.guard, Sys: m.router, Conn: m.transport.Conn, Down: m.members.Down, RolesFile: filepath.Join(n.cfg.StoreDir, "roles"), Logger: log,
 	})
 	m.leases = lease.New(m.store, m.router, log)

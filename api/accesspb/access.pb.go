@@ -23,6 +23,51 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// TokenExtensions lists the login tokens that clients have used on one node.
+type TokenExtensions struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Expiries      map[uint64]int64       `protobuf:"bytes,1,rep,name=expiries,proto3" json:"expiries,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"` // in Unix seconds, by the first eight bytes of the token's SHA-256
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TokenExtensions) Reset() {
+	*x = TokenExtensions{}
+	mi := &file_api_accesspb_access_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TokenExtensions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TokenExtensions) ProtoMessage() {}
+
+func (x *TokenExtensions) ProtoReflect() protoreflect.Message {
+	mi := &file_api_accesspb_access_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TokenExtensions.ProtoReflect.Descriptor instead.
+func (*TokenExtensions) Descriptor() ([]byte, []int) {
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *TokenExtensions) GetExpiries() map[uint64]int64 {
+	if x != nil {
+		return x.Expiries
+	}
+	return nil
+}
+
 // Realm holds the users and roles of a keyspace. The realm of keyspace 0 holds the cluster roles.
 type Realm struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -39,7 +84,7 @@ type Realm struct {
 
 func (x *Realm) Reset() {
 	*x = Realm{}
-	mi := &file_api_accesspb_access_proto_msgTypes[0]
+	mi := &file_api_accesspb_access_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -51,7 +96,7 @@ func (x *Realm) String() string {
 func (*Realm) ProtoMessage() {}
 
 func (x *Realm) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[0]
+	mi := &file_api_accesspb_access_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -64,7 +109,7 @@ func (x *Realm) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Realm.ProtoReflect.Descriptor instead.
 func (*Realm) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{0}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *Realm) GetKeyspaceId() uint64 {
@@ -121,7 +166,7 @@ type User struct {
 
 func (x *User) Reset() {
 	*x = User{}
-	mi := &file_api_accesspb_access_proto_msgTypes[1]
+	mi := &file_api_accesspb_access_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -133,7 +178,7 @@ func (x *User) String() string {
 func (*User) ProtoMessage() {}
 
 func (x *User) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[1]
+	mi := &file_api_accesspb_access_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -146,7 +191,7 @@ func (x *User) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use User.ProtoReflect.Descriptor instead.
 func (*User) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{1}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *User) GetName() string {
@@ -189,7 +234,7 @@ type Password struct {
 
 func (x *Password) Reset() {
 	*x = Password{}
-	mi := &file_api_accesspb_access_proto_msgTypes[2]
+	mi := &file_api_accesspb_access_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -201,7 +246,7 @@ func (x *Password) String() string {
 func (*Password) ProtoMessage() {}
 
 func (x *Password) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[2]
+	mi := &file_api_accesspb_access_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -214,7 +259,7 @@ func (x *Password) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Password.ProtoReflect.Descriptor instead.
 func (*Password) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{2}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Password) GetSalt() []byte {
@@ -248,7 +293,7 @@ type Role struct {
 
 func (x *Role) Reset() {
 	*x = Role{}
-	mi := &file_api_accesspb_access_proto_msgTypes[3]
+	mi := &file_api_accesspb_access_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -260,7 +305,7 @@ func (x *Role) String() string {
 func (*Role) ProtoMessage() {}
 
 func (x *Role) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[3]
+	mi := &file_api_accesspb_access_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -273,7 +318,7 @@ func (x *Role) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Role.ProtoReflect.Descriptor instead.
 func (*Role) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{3}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Role) GetName() string {
@@ -303,7 +348,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_api_accesspb_access_proto_msgTypes[4]
+	mi := &file_api_accesspb_access_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -315,7 +360,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[4]
+	mi := &file_api_accesspb_access_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -328,7 +373,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{4}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Grant) GetKey() []byte {
@@ -372,7 +417,7 @@ type Limits struct {
 
 func (x *Limits) Reset() {
 	*x = Limits{}
-	mi := &file_api_accesspb_access_proto_msgTypes[5]
+	mi := &file_api_accesspb_access_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -384,7 +429,7 @@ func (x *Limits) String() string {
 func (*Limits) ProtoMessage() {}
 
 func (x *Limits) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[5]
+	mi := &file_api_accesspb_access_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -397,7 +442,7 @@ func (x *Limits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Limits.ProtoReflect.Descriptor instead.
 func (*Limits) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{5}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Limits) GetRequestsPerSecond() uint64 {
@@ -440,7 +485,7 @@ type GrantRoleRequest struct {
 
 func (x *GrantRoleRequest) Reset() {
 	*x = GrantRoleRequest{}
-	mi := &file_api_accesspb_access_proto_msgTypes[6]
+	mi := &file_api_accesspb_access_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -452,7 +497,7 @@ func (x *GrantRoleRequest) String() string {
 func (*GrantRoleRequest) ProtoMessage() {}
 
 func (x *GrantRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[6]
+	mi := &file_api_accesspb_access_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -465,7 +510,7 @@ func (x *GrantRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRoleRequest.ProtoReflect.Descriptor instead.
 func (*GrantRoleRequest) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{6}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GrantRoleRequest) GetUser() string {
@@ -497,7 +542,7 @@ type GrantRoleResponse struct {
 
 func (x *GrantRoleResponse) Reset() {
 	*x = GrantRoleResponse{}
-	mi := &file_api_accesspb_access_proto_msgTypes[7]
+	mi := &file_api_accesspb_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -509,7 +554,7 @@ func (x *GrantRoleResponse) String() string {
 func (*GrantRoleResponse) ProtoMessage() {}
 
 func (x *GrantRoleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[7]
+	mi := &file_api_accesspb_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -522,7 +567,7 @@ func (x *GrantRoleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GrantRoleResponse.ProtoReflect.Descriptor instead.
 func (*GrantRoleResponse) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{7}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{8}
 }
 
 type RevokeRoleRequest struct {
@@ -536,7 +581,7 @@ type RevokeRoleRequest struct {
 
 func (x *RevokeRoleRequest) Reset() {
 	*x = RevokeRoleRequest{}
-	mi := &file_api_accesspb_access_proto_msgTypes[8]
+	mi := &file_api_accesspb_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -548,7 +593,7 @@ func (x *RevokeRoleRequest) String() string {
 func (*RevokeRoleRequest) ProtoMessage() {}
 
 func (x *RevokeRoleRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[8]
+	mi := &file_api_accesspb_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -561,7 +606,7 @@ func (x *RevokeRoleRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeRoleRequest.ProtoReflect.Descriptor instead.
 func (*RevokeRoleRequest) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{8}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RevokeRoleRequest) GetUser() string {
@@ -593,7 +638,7 @@ type RevokeRoleResponse struct {
 
 func (x *RevokeRoleResponse) Reset() {
 	*x = RevokeRoleResponse{}
-	mi := &file_api_accesspb_access_proto_msgTypes[9]
+	mi := &file_api_accesspb_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -605,7 +650,7 @@ func (x *RevokeRoleResponse) String() string {
 func (*RevokeRoleResponse) ProtoMessage() {}
 
 func (x *RevokeRoleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[9]
+	mi := &file_api_accesspb_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -618,7 +663,7 @@ func (x *RevokeRoleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeRoleResponse.ProtoReflect.Descriptor instead.
 func (*RevokeRoleResponse) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{9}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{10}
 }
 
 type RemoveUserRequest struct {
@@ -630,7 +675,7 @@ type RemoveUserRequest struct {
 
 func (x *RemoveUserRequest) Reset() {
 	*x = RemoveUserRequest{}
-	mi := &file_api_accesspb_access_proto_msgTypes[10]
+	mi := &file_api_accesspb_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -642,7 +687,7 @@ func (x *RemoveUserRequest) String() string {
 func (*RemoveUserRequest) ProtoMessage() {}
 
 func (x *RemoveUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[10]
+	mi := &file_api_accesspb_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -655,7 +700,7 @@ func (x *RemoveUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveUserRequest.ProtoReflect.Descriptor instead.
 func (*RemoveUserRequest) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{10}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RemoveUserRequest) GetUser() string {
@@ -674,7 +719,7 @@ type RemoveUserResponse struct {
 
 func (x *RemoveUserResponse) Reset() {
 	*x = RemoveUserResponse{}
-	mi := &file_api_accesspb_access_proto_msgTypes[11]
+	mi := &file_api_accesspb_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -686,7 +731,7 @@ func (x *RemoveUserResponse) String() string {
 func (*RemoveUserResponse) ProtoMessage() {}
 
 func (x *RemoveUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[11]
+	mi := &file_api_accesspb_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -699,7 +744,7 @@ func (x *RemoveUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveUserResponse.ProtoReflect.Descriptor instead.
 func (*RemoveUserResponse) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{11}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RemoveUserResponse) GetExisted() bool {
@@ -717,7 +762,7 @@ type ListUsersRequest struct {
 
 func (x *ListUsersRequest) Reset() {
 	*x = ListUsersRequest{}
-	mi := &file_api_accesspb_access_proto_msgTypes[12]
+	mi := &file_api_accesspb_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -729,7 +774,7 @@ func (x *ListUsersRequest) String() string {
 func (*ListUsersRequest) ProtoMessage() {}
 
 func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[12]
+	mi := &file_api_accesspb_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -742,7 +787,7 @@ func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersRequest.ProtoReflect.Descriptor instead.
 func (*ListUsersRequest) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{12}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{13}
 }
 
 type ListUsersResponse struct {
@@ -754,7 +799,7 @@ type ListUsersResponse struct {
 
 func (x *ListUsersResponse) Reset() {
 	*x = ListUsersResponse{}
-	mi := &file_api_accesspb_access_proto_msgTypes[13]
+	mi := &file_api_accesspb_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -766,7 +811,7 @@ func (x *ListUsersResponse) String() string {
 func (*ListUsersResponse) ProtoMessage() {}
 
 func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[13]
+	mi := &file_api_accesspb_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -779,7 +824,7 @@ func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersResponse.ProtoReflect.Descriptor instead.
 func (*ListUsersResponse) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{13}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListUsersResponse) GetUsers() []*UserInfo {
@@ -803,7 +848,7 @@ type UserInfo struct {
 
 func (x *UserInfo) Reset() {
 	*x = UserInfo{}
-	mi := &file_api_accesspb_access_proto_msgTypes[14]
+	mi := &file_api_accesspb_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -815,7 +860,7 @@ func (x *UserInfo) String() string {
 func (*UserInfo) ProtoMessage() {}
 
 func (x *UserInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[14]
+	mi := &file_api_accesspb_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -828,7 +873,7 @@ func (x *UserInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UserInfo.ProtoReflect.Descriptor instead.
 func (*UserInfo) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{14}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *UserInfo) GetName() string {
@@ -877,7 +922,7 @@ type SetLimitsRequest struct {
 
 func (x *SetLimitsRequest) Reset() {
 	*x = SetLimitsRequest{}
-	mi := &file_api_accesspb_access_proto_msgTypes[15]
+	mi := &file_api_accesspb_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -889,7 +934,7 @@ func (x *SetLimitsRequest) String() string {
 func (*SetLimitsRequest) ProtoMessage() {}
 
 func (x *SetLimitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[15]
+	mi := &file_api_accesspb_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -902,7 +947,7 @@ func (x *SetLimitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLimitsRequest.ProtoReflect.Descriptor instead.
 func (*SetLimitsRequest) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{15}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SetLimitsRequest) GetUser() string {
@@ -934,7 +979,7 @@ type SetLimitsResponse struct {
 
 func (x *SetLimitsResponse) Reset() {
 	*x = SetLimitsResponse{}
-	mi := &file_api_accesspb_access_proto_msgTypes[16]
+	mi := &file_api_accesspb_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -946,7 +991,7 @@ func (x *SetLimitsResponse) String() string {
 func (*SetLimitsResponse) ProtoMessage() {}
 
 func (x *SetLimitsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[16]
+	mi := &file_api_accesspb_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -959,7 +1004,7 @@ func (x *SetLimitsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLimitsResponse.ProtoReflect.Descriptor instead.
 func (*SetLimitsResponse) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{16}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{17}
 }
 
 type EnforceRequest struct {
@@ -971,7 +1016,7 @@ type EnforceRequest struct {
 
 func (x *EnforceRequest) Reset() {
 	*x = EnforceRequest{}
-	mi := &file_api_accesspb_access_proto_msgTypes[17]
+	mi := &file_api_accesspb_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -983,7 +1028,7 @@ func (x *EnforceRequest) String() string {
 func (*EnforceRequest) ProtoMessage() {}
 
 func (x *EnforceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[17]
+	mi := &file_api_accesspb_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -996,7 +1041,7 @@ func (x *EnforceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EnforceRequest.ProtoReflect.Descriptor instead.
 func (*EnforceRequest) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{17}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *EnforceRequest) GetRevision() int64 {
@@ -1014,7 +1059,7 @@ type EnforceResponse struct {
 
 func (x *EnforceResponse) Reset() {
 	*x = EnforceResponse{}
-	mi := &file_api_accesspb_access_proto_msgTypes[18]
+	mi := &file_api_accesspb_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1026,7 +1071,7 @@ func (x *EnforceResponse) String() string {
 func (*EnforceResponse) ProtoMessage() {}
 
 func (x *EnforceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_accesspb_access_proto_msgTypes[18]
+	mi := &file_api_accesspb_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1039,14 +1084,19 @@ func (x *EnforceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EnforceResponse.ProtoReflect.Descriptor instead.
 func (*EnforceResponse) Descriptor() ([]byte, []int) {
-	return file_api_accesspb_access_proto_rawDescGZIP(), []int{18}
+	return file_api_accesspb_access_proto_rawDescGZIP(), []int{19}
 }
 
 var File_api_accesspb_access_proto protoreflect.FileDescriptor
 
 const file_api_accesspb_access_proto_rawDesc = "" +
 	"\n" +
-	"\x19api/accesspb/access.proto\x12\x0fcairn.access.v1\x1a\x1dapi/accesspb/permission.proto\"\xf8\x01\n" +
+	"\x19api/accesspb/access.proto\x12\x0fcairn.access.v1\x1a\x1dapi/accesspb/permission.proto\"\x9a\x01\n" +
+	"\x0fTokenExtensions\x12J\n" +
+	"\bexpiries\x18\x01 \x03(\v2..cairn.access.v1.TokenExtensions.ExpiriesEntryR\bexpiries\x1a;\n" +
+	"\rExpiriesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"\xf8\x01\n" +
 	"\x05Realm\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x1d\n" +
@@ -1139,55 +1189,58 @@ func file_api_accesspb_access_proto_rawDescGZIP() []byte {
 	return file_api_accesspb_access_proto_rawDescData
 }
 
-var file_api_accesspb_access_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_api_accesspb_access_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_api_accesspb_access_proto_goTypes = []any{
-	(*Realm)(nil),              // 0: cairn.access.v1.Realm
-	(*User)(nil),               // 1: cairn.access.v1.User
-	(*Password)(nil),           // 2: cairn.access.v1.Password
-	(*Role)(nil),               // 3: cairn.access.v1.Role
-	(*Grant)(nil),              // 4: cairn.access.v1.Grant
-	(*Limits)(nil),             // 5: cairn.access.v1.Limits
-	(*GrantRoleRequest)(nil),   // 6: cairn.access.v1.GrantRoleRequest
-	(*GrantRoleResponse)(nil),  // 7: cairn.access.v1.GrantRoleResponse
-	(*RevokeRoleRequest)(nil),  // 8: cairn.access.v1.RevokeRoleRequest
-	(*RevokeRoleResponse)(nil), // 9: cairn.access.v1.RevokeRoleResponse
-	(*RemoveUserRequest)(nil),  // 10: cairn.access.v1.RemoveUserRequest
-	(*RemoveUserResponse)(nil), // 11: cairn.access.v1.RemoveUserResponse
-	(*ListUsersRequest)(nil),   // 12: cairn.access.v1.ListUsersRequest
-	(*ListUsersResponse)(nil),  // 13: cairn.access.v1.ListUsersResponse
-	(*UserInfo)(nil),           // 14: cairn.access.v1.UserInfo
-	(*SetLimitsRequest)(nil),   // 15: cairn.access.v1.SetLimitsRequest
-	(*SetLimitsResponse)(nil),  // 16: cairn.access.v1.SetLimitsResponse
-	(*EnforceRequest)(nil),     // 17: cairn.access.v1.EnforceRequest
-	(*EnforceResponse)(nil),    // 18: cairn.access.v1.EnforceResponse
+	(*TokenExtensions)(nil),    // 0: cairn.access.v1.TokenExtensions
+	(*Realm)(nil),              // 1: cairn.access.v1.Realm
+	(*User)(nil),               // 2: cairn.access.v1.User
+	(*Password)(nil),           // 3: cairn.access.v1.Password
+	(*Role)(nil),               // 4: cairn.access.v1.Role
+	(*Grant)(nil),              // 5: cairn.access.v1.Grant
+	(*Limits)(nil),             // 6: cairn.access.v1.Limits
+	(*GrantRoleRequest)(nil),   // 7: cairn.access.v1.GrantRoleRequest
+	(*GrantRoleResponse)(nil),  // 8: cairn.access.v1.GrantRoleResponse
+	(*RevokeRoleRequest)(nil),  // 9: cairn.access.v1.RevokeRoleRequest
+	(*RevokeRoleResponse)(nil), // 10: cairn.access.v1.RevokeRoleResponse
+	(*RemoveUserRequest)(nil),  // 11: cairn.access.v1.RemoveUserRequest
+	(*RemoveUserResponse)(nil), // 12: cairn.access.v1.RemoveUserResponse
+	(*ListUsersRequest)(nil),   // 13: cairn.access.v1.ListUsersRequest
+	(*ListUsersResponse)(nil),  // 14: cairn.access.v1.ListUsersResponse
+	(*UserInfo)(nil),           // 15: cairn.access.v1.UserInfo
+	(*SetLimitsRequest)(nil),   // 16: cairn.access.v1.SetLimitsRequest
+	(*SetLimitsResponse)(nil),  // 17: cairn.access.v1.SetLimitsResponse
+	(*EnforceRequest)(nil),     // 18: cairn.access.v1.EnforceRequest
+	(*EnforceResponse)(nil),    // 19: cairn.access.v1.EnforceResponse
+	nil,                        // 20: cairn.access.v1.TokenExtensions.ExpiriesEntry
 }
 var file_api_accesspb_access_proto_depIdxs = []int32{
-	1,  // 0: cairn.access.v1.Realm.users:type_name -> cairn.access.v1.User
-	3,  // 1: cairn.access.v1.Realm.roles:type_name -> cairn.access.v1.Role
-	5,  // 2: cairn.access.v1.Realm.limits:type_name -> cairn.access.v1.Limits
-	2,  // 3: cairn.access.v1.User.password:type_name -> cairn.access.v1.Password
-	5,  // 4: cairn.access.v1.User.limits:type_name -> cairn.access.v1.Limits
-	4,  // 5: cairn.access.v1.Role.grants:type_name -> cairn.access.v1.Grant
-	14, // 6: cairn.access.v1.ListUsersResponse.users:type_name -> cairn.access.v1.UserInfo
-	5,  // 7: cairn.access.v1.UserInfo.limits:type_name -> cairn.access.v1.Limits
-	5,  // 8: cairn.access.v1.SetLimitsRequest.limits:type_name -> cairn.access.v1.Limits
-	6,  // 9: cairn.access.v1.Users.GrantRole:input_type -> cairn.access.v1.GrantRoleRequest
-	8,  // 10: cairn.access.v1.Users.RevokeRole:input_type -> cairn.access.v1.RevokeRoleRequest
-	10, // 11: cairn.access.v1.Users.RemoveUser:input_type -> cairn.access.v1.RemoveUserRequest
-	12, // 12: cairn.access.v1.Users.ListUsers:input_type -> cairn.access.v1.ListUsersRequest
-	15, // 13: cairn.access.v1.Users.SetLimits:input_type -> cairn.access.v1.SetLimitsRequest
-	17, // 14: cairn.access.v1.Enforcement.Enforce:input_type -> cairn.access.v1.EnforceRequest
-	7,  // 15: cairn.access.v1.Users.GrantRole:output_type -> cairn.access.v1.GrantRoleResponse
-	9,  // 16: cairn.access.v1.Users.RevokeRole:output_type -> cairn.access.v1.RevokeRoleResponse
-	11, // 17: cairn.access.v1.Users.RemoveUser:output_type -> cairn.access.v1.RemoveUserResponse
-	13, // 18: cairn.access.v1.Users.ListUsers:output_type -> cairn.access.v1.ListUsersResponse
-	16, // 19: cairn.access.v1.Users.SetLimits:output_type -> cairn.access.v1.SetLimitsResponse
-	18, // 20: cairn.access.v1.Enforcement.Enforce:output_type -> cairn.access.v1.EnforceResponse
-	15, // [15:21] is the sub-list for method output_type
-	9,  // [9:15] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	20, // 0: cairn.access.v1.TokenExtensions.expiries:type_name -> cairn.access.v1.TokenExtensions.ExpiriesEntry
+	2,  // 1: cairn.access.v1.Realm.users:type_name -> cairn.access.v1.User
+	4,  // 2: cairn.access.v1.Realm.roles:type_name -> cairn.access.v1.Role
+	6,  // 3: cairn.access.v1.Realm.limits:type_name -> cairn.access.v1.Limits
+	3,  // 4: cairn.access.v1.User.password:type_name -> cairn.access.v1.Password
+	6,  // 5: cairn.access.v1.User.limits:type_name -> cairn.access.v1.Limits
+	5,  // 6: cairn.access.v1.Role.grants:type_name -> cairn.access.v1.Grant
+	15, // 7: cairn.access.v1.ListUsersResponse.users:type_name -> cairn.access.v1.UserInfo
+	6,  // 8: cairn.access.v1.UserInfo.limits:type_name -> cairn.access.v1.Limits
+	6,  // 9: cairn.access.v1.SetLimitsRequest.limits:type_name -> cairn.access.v1.Limits
+	7,  // 10: cairn.access.v1.Users.GrantRole:input_type -> cairn.access.v1.GrantRoleRequest
+	9,  // 11: cairn.access.v1.Users.RevokeRole:input_type -> cairn.access.v1.RevokeRoleRequest
+	11, // 12: cairn.access.v1.Users.RemoveUser:input_type -> cairn.access.v1.RemoveUserRequest
+	13, // 13: cairn.access.v1.Users.ListUsers:input_type -> cairn.access.v1.ListUsersRequest
+	16, // 14: cairn.access.v1.Users.SetLimits:input_type -> cairn.access.v1.SetLimitsRequest
+	18, // 15: cairn.access.v1.Enforcement.Enforce:input_type -> cairn.access.v1.EnforceRequest
+	8,  // 16: cairn.access.v1.Users.GrantRole:output_type -> cairn.access.v1.GrantRoleResponse
+	10, // 17: cairn.access.v1.Users.RevokeRole:output_type -> cairn.access.v1.RevokeRoleResponse
+	12, // 18: cairn.access.v1.Users.RemoveUser:output_type -> cairn.access.v1.RemoveUserResponse
+	14, // 19: cairn.access.v1.Users.ListUsers:output_type -> cairn.access.v1.ListUsersResponse
+	17, // 20: cairn.access.v1.Users.SetLimits:output_type -> cairn.access.v1.SetLimitsResponse
+	19, // 21: cairn.access.v1.Enforcement.Enforce:output_type -> cairn.access.v1.EnforceResponse
+	16, // [16:22] is the sub-list for method output_type
+	10, // [10:16] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_api_accesspb_access_proto_init() }
@@ -1196,15 +1249,15 @@ func file_api_accesspb_access_proto_init() {
 		return
 	}
 	file_api_accesspb_permission_proto_init()
-	file_api_accesspb_access_proto_msgTypes[0].OneofWrappers = []any{}
-	file_api_accesspb_access_proto_msgTypes[5].OneofWrappers = []any{}
+	file_api_accesspb_access_proto_msgTypes[1].OneofWrappers = []any{}
+	file_api_accesspb_access_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_accesspb_access_proto_rawDesc), len(file_api_accesspb_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   19,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -2,6 +2,7 @@ package auth
 
 import (
 	"bytes"
+	"log/slog"
 	"slices"
 	"testing"
 	"time"
@@ -19,6 +20,7 @@ import (
 func FuzzToken(f *testing.F) {
 	now := time.Unix(1e9, 0)
 	r := newRules([]*accesspb.Realm{realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: []byte("key")}}, &accesspb.User{Name: "b"})})
+	g := NewGuard(slog.New(slog.DiscardHandler), now.UnixMicro)
 	issued := newToken(r.user(base.KeyspaceDefault, "app"), now)
 	withoutKey := &user{User: &accesspb.User{Name: "b", Password: &accesspb.Password{}}, keyspace: base.KeyspaceDefault}
 	f.Add(issued, []byte("\n\x02a\n"))
@@ -26,7 +28,7 @@ func FuzzToken(f *testing.F) {
 	f.Add(issued+"\n", []byte(nil))
 	f.Add(newToken(withoutKey, now), []byte(nil))
 	f.Fuzz(func(t *testing.T, token string, request []byte) {
-		if _, err := r.verifyToken(token, now); (err == nil) != (token == issued) {
+		if _, err := g.useToken(r, token); (err == nil) != (token == issued) {
 			t.Errorf("token %q: got %v", token, err)
 		}
 		for _, req := range []proto.Message{&pb.AuthenticateRequest{}, &pb.TxnRequest{}, &pb.AuthRoleGrantPermissionRequest{}, &pb.WatchRequest{}} {

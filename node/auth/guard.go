@@ -21,14 +21,15 @@ import (
 
 // Guard admits the calls of one node. It knows no users until a Store gives it the rules. It is safe for concurrent use.
 type Guard struct {
-	now       func() time.Time
-	rules     atomic.Pointer[rules]
-	current   atomic.Bool // the rules were read from `sys` since the start
-	logins    *logins
-	meters    sync.Map // of *meter, by meterKey
-	strangers strangers
-	known     strangers // the logins of callers with a certificate or a token
-	audit     *audit
+	now        func() time.Time
+	rules      atomic.Pointer[rules]
+	current    atomic.Bool // the rules were read from `sys` since the start
+	logins     *logins
+	extensions extensions
+	meters     sync.Map // of *meter, by meterKey
+	strangers  strangers
+	known      strangers // the logins of callers with a certificate or a token
+	audit      *audit
 
 	mu      sync.Mutex
 	lasting map[*Pass]struct{}
@@ -116,7 +117,7 @@ func (g *Guard) Screen(c *Call) error {
 		return nil
 	}
 	p := Pass{Call: *c, guard: g, needs: c.Method.Needs}
-	p.login, _ = g.rules.Load().verifyToken(c.Token, g.now()) // for the record
+	p.login, _ = g.useToken(g.rules.Load(), c.Token) // for the record
 	return p.refuse(p.denial())
 }
 
@@ -154,7 +155,7 @@ func (p *Pass) admit(ctx context.Context) (err error) {
 	var badToken error
 	if p.Method.Etcd {
 		if p.Token != "" {
-			p.login, badToken = p.held.verifyToken(p.Token, p.guard.now())
+			p.login, badToken = p.guard.useToken(p.held, p.Token)
 		}
 		if badToken != nil && p.Caller.Kind != caller.Insecure {
 			return p.refuse(badToken)

@@ -280,8 +280,9 @@ func TestLeasesWithoutKeysAreHidden(t *testing.T) {
 
 func TestTokenFromTheFutureIsRefused(t *testing.T) {
 	r, now := guardWith(realmWith(&accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}})).rules.Load(), time.Now()
+	g := NewGuard(slog.New(slog.DiscardHandler), now.UnixMicro)
 	for ahead, ok := range map[time.Duration]bool{tokenSkew: true, tokenSkew + time.Second: false} {
-		if _, err := r.verifyToken(newToken(r.user(base.KeyspaceDefault, "app"), now.Add(ahead)), now); (err == nil) != ok {
+		if _, err := g.useToken(r, newToken(r.user(base.KeyspaceDefault, "app"), now.Add(ahead))); (err == nil) != ok {
 			t.Errorf("token issued %s from now: got %v, want success: %v", ahead, err, ok)
 		}
 	}

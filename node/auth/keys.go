@@ -29,6 +29,9 @@ func (p *Pass) Check(ctx context.Context, req any) error {
 		return context.Cause(ctx)
 	}
 	d := p.now.Load()
+	if p.Request == nil && p.login != nil {
+		_, _ = p.guard.useToken(d.rules, p.Token) // a request on a stream extends the token, but does not need it
+	}
 	if p.needs != Keys || d.permissions&Root != 0 {
 		return nil
 	}

@@ -25,8 +25,14 @@ const (
 
 // Passwords and tokens.
 const (
-	// TokenLifetime is etcd's default. Clients log in again by themselves.
+	// TokenLifetime is how long a token lasts after its last use. It is etcd's default.
 	TokenLifetime = 5 * time.Minute
+	// shareInterval is how often a node saves the tokens that were used on it, and reads those of the others. Each
+	// save is a write to `sys`. Twice the interval is well below TokenLifetime.
+	shareInterval = 30 * time.Second
+	// extendedTokens limits the tokens that a node extends, so that its record fits in one write. A user gets at most
+	// one new token per second.
+	extendedTokens = 50_000
 	// tokenSkew is how far the clock of the node that issues a token may be ahead. Tokens with a later expiry are forged.
 	tokenSkew = time.Hour
 	// The parameters of argon2id are OWASP's: about 30 ms on one core. They are part of the stored format.

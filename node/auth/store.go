@@ -10,6 +10,7 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/google/renameio/v2"
 	"golang.org/x/sync/errgroup"
@@ -29,6 +30,7 @@ import (
 
 // StoreConfig configures a Store. All fields are required.
 type StoreConfig struct {
+	Node  base.NodeID
 	Guard *Guard
 	Sys   systable.KV
 	// Conn returns a connection to a node, which may be this one.
@@ -74,16 +76,22 @@ func NewStore(cfg StoreConfig) *Store {
 	return s
 }
 
-// Start reads the realms now and every refreshInterval, for the changes that did not reach this node.
+// Start reads the realms now and every refreshInterval, for the changes that did not reach this node. It also shares
+// the extensions of tokens.
 func (s *Store) Start() {
+	s.repeat(refreshInterval, s.refresh, "cannot read the users")
+	s.repeat(shareInterval, s.shareExtensions, "cannot share the login tokens in use")
+}
+
+func (s *Store) repeat(interval time.Duration, step func(context.Context) error, failure string) {
 	s.wg.Go(func() {
 		for {
 			ctx, cancel := context.WithTimeout(s.ctx, base.RequestTimeout)
-			if err := s.refresh(ctx); err != nil && s.ctx.Err() == nil {
-				s.cfg.Logger.Debug("cannot read the users", "error", err)
+			if err := step(ctx); err != nil && s.ctx.Err() == nil {
+				s.cfg.Logger.Debug(failure, "error", err)
 			}
 			cancel()
-			if pause(s.ctx, refreshInterval) != nil {
+			if pause(s.ctx, interval) != nil {
 				return
 			}
 		}
@@ -147,6 +155,11 @@ func (s *Store) refresh(ctx context.Context) error {
 			return err
 		}
 		s.install(revision, realms)
+	}
+	if !s.cfg.Guard.current.Load() {
+		if _, err := s.readExtensions(ctx); err != nil {
+			return err
+		}
 	}
 	s.cfg.Guard.current.Store(true)
 	return nil

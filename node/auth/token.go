@@ -14,6 +14,7 @@ import (
 
 // A token is, in base64: the keyspace and the expiry in Unix seconds, eight bytes each; the user's name; and an HMAC-SHA256 of all that. The key belongs
 // to the user's password. So every node accepts the token without remembering it, and a new password ends it.
+// A token outlives that expiry while it is used (extension.go).
 const (
 	tokenHeadBytes = 16
 	maxTokenBytes  = tokenHeadBytes + maxNameBytes + sha256.Size
@@ -29,13 +30,25 @@ func newToken(u *user, now time.Time) string {
 	return tokenEncoding.EncodeToString(append(body, mac(u.Password.TokenKey, body)...))
 }
 
-// verifyToken returns the user of a valid token. All others get the error on which etcd's client logs in again.
-func (r *rules) verifyToken(token string, now time.Time) (*user, error) {
+// useToken returns the user of a valid token, and extends the token. All others get the error on which etcd's client
+// logs in again.
+func (g *Guard) useToken(r *rules, token string) (*user, error) {
 	u, expiry := r.ownerOf(token)
-	if u == nil || expiry <= now.Unix() || expiry > now.Add(TokenLifetime+tokenSkew).Unix() {
+	if u == nil || !g.extensions.use(tokenID(token), expiry, g.now()) {
 		return nil, rpctypes.ErrGRPCInvalidAuthToken
 	}
 	return u, nil
+}
+
+// tokenID returns a name for a token that does not reveal it.
+func tokenID(token string) uint64 {
+	sum := sha256.Sum256([]byte(token))
+	return binary.BigEndian.Uint64(sum[:])
+}
+
+// unexpired reports whether an expiry in Unix seconds is ahead, but no further than a correct clock would set it.
+func unexpired(expiry int64, now time.Time) bool {
+	return now.Unix() < expiry && expiry <= now.Add(TokenLifetime+tokenSkew).Unix()
 }
 
 // ownerOf returns the user whose key has signed a token, or nil, and the token's expiry in Unix seconds.

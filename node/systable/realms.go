@@ -13,6 +13,9 @@ import (
 // realmPrefix is the prefix of the users and roles of each keyspace: ~realm/<keyspace id>.
 const realmPrefix = SecretPrefix + "realm/"
 
+// extensionsPrefix is the prefix of the login tokens in use on each node: ~logins/<node id>.
+const extensionsPrefix = SecretPrefix + "logins/"
+
 // RealmKey returns the key of a keyspace's accesspb.Realm. Keyspace 0 stands for the cluster.
 func RealmKey(ks base.KeyspaceID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(realmPrefix), uint64(ks))
@@ -31,3 +34,11 @@ func Realms(ctx context.Context, r Reader) ([]*accesspb.Realm, int64, error) {
 	realms, err := DecodeAll[accesspb.Realm](resp.Kvs)
 	return realms, resp.Header.GetRevision(), err
 }
+
+// TokenExtensionsKey returns the key of a node's accesspb.TokenExtensions.
+func TokenExtensionsKey(node base.NodeID) []byte {
+	return binary.BigEndian.AppendUint64([]byte(extensionsPrefix), uint64(node))
+}
+
+// TokenExtensionsSpan returns the span of the token extensions of all nodes.
+func TokenExtensionsSpan() (start, end []byte) { return span(extensionsPrefix) }

@@ -1,0 +1,108 @@
+package auth
+
+import (
+	"context"
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/node/systable"
+)
+
+// Some of etcd's clients log in only once, and rely on every use extending their token. A node extends a token in
+// memory, and shares that through `sys`, so that the client may move to another node, and nodes may restart.
+
+// extensions holds the expiries of used tokens, in Unix seconds by tokenID. The zero value is empty.
+type extensions struct {
+	mu      sync.Mutex
+	own     map[uint64]int64 // from uses on this node
+	others  map[uint64]int64 // as last read from `sys`
+	unsaved bool             // own has changed
+}
+
+// use reports whether a token with the given signed expiry is valid, and if so extends it by TokenLifetime from now.
+func (e *extensions) use(id uint64, signed int64, now time.Time) bool {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	own, known := e.own[id]
+	if !unexpired(signed, now) && !unexpired(own, now) && !unexpired(e.others[id], now) {
+		return false
+	}
+	if next := now.Add(TokenLifetime).Unix(); next > signed && next != own && (known || len(e.own) < extendedTokens) {
+		if e.own == nil {
+			e.own = make(map[uint64]int64)
+		}
+		e.own[id], e.unsaved = next, true
+	}
+	return true
+}
+
+// takeUnsaved forgets the expired tokens. It returns this node's record if it has to be saved, and nil otherwise.
+func (e *extensions) takeUnsaved(now time.Time) *accesspb.TokenExtensions {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	maps.DeleteFunc(e.own, func(_ uint64, expiry int64) bool { return !unexpired(expiry, now) })
+	if !e.unsaved {
+		return nil
+	}
+	e.unsaved = false
+	return &accesspb.TokenExtensions{Expiries: maps.Clone(e.own)}
+}
+
+// shareExtensions saves the extensions of this node, reads those of the others, and deletes expired records.
+func (s *Store) shareExtensions(ctx context.Context) error {
+	e := &s.cfg.Guard.extensions
+	if record := e.takeUnsaved(s.cfg.Guard.now()); record != nil {
+		var save systable.Txn
+		save.PutMessage(systable.TokenExtensionsKey(s.cfg.Node), record)
+		if _, err := save.Commit(ctx, s.cfg.Sys); err != nil {
+			e.mu.Lock()
+			defer e.mu.Unlock()
+			e.unsaved = true
+			return err
+		}
+	}
+	cleanup, err := s.readExtensions(ctx)
+	if cleanup != nil {
+		_, err = cleanup.Commit(ctx, s.cfg.Sys)
+	}
+	return err
+}
+
+// readExtensions gives the guard the extensions in `sys`. If a record has only expired ones, it returns a transaction
+// that deletes one such record.
+func (s *Store) readExtensions(ctx context.Context) (cleanup *systable.Txn, err error) {
+	start, end := systable.TokenExtensionsSpan()
+	kvs, err := systable.List(ctx, s.cfg.Sys, start, end)
+	if err != nil {
+		return nil, err
+	}
+	records, err := systable.DecodeAll[accesspb.TokenExtensions](kvs)
+	if err != nil {
+		return nil, err
+	}
+	now, all := s.cfg.Guard.now(), make(map[uint64]int64)
+	var own map[uint64]int64
+	for i, record := range records {
+		maps.DeleteFunc(record.Expiries, func(_ uint64, expiry int64) bool { return !unexpired(expiry, now) })
+		for id, expiry := range record.Expiries {
+			all[id] = max(all[id], expiry)
+		}
+		if string(kvs[i].Key) == string(systable.TokenExtensionsKey(s.cfg.Node)) {
+			own = record.Expiries
+		}
+		if len(record.Expiries) == 0 {
+			cleanup = &systable.Txn{}
+			cleanup.At(kvs[i].Key, kvs[i].ModRevision)
+			cleanup.Delete(kvs[i].Key)
+		}
+	}
+	e := &s.cfg.Guard.extensions
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.others = all; e.own == nil {
+		e.own = own // from before a restart; the next save must keep them
+	}
+	return cleanup, nil
+}
