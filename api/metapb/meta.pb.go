@@ -1168,6 +1168,7 @@ type NodeRecord struct {
 	SinceUnixMicros int64                  `protobuf:"varint,16,opt,name=since_unix_micros,json=sinceUnixMicros,proto3" json:"since_unix_micros,omitempty"` // time of the last change of the state, by the clock of the node that wrote it
 	PublicKey       []byte                 `protobuf:"bytes,40,opt,name=public_key,json=publicKey,proto3" json:"public_key,omitempty"`                      // of its TLS connections, in DER; it never changes. Empty in an insecure cluster
 	SealKey         []byte                 `protobuf:"bytes,41,opt,name=seal_key,json=sealKey,proto3" json:"seal_key,omitempty"`                            // public X25519 key, for which the CA's key is encrypted
+	Decommissioned  bool                   `protobuf:"varint,42,opt,name=decommissioned,proto3" json:"decommissioned,omitempty"`                            // it has left in order, and was not removed; it may finish its clients' requests
 	Start           *Start                 `protobuf:"bytes,17,opt,name=start,proto3" json:"start,omitempty"`                                               // latest announced start; valid only if its count equals the incarnation
 	Name            string                 `protobuf:"bytes,18,opt,name=name,proto3" json:"name,omitempty"`                                                 // unique among the nodes that may return; empty: written by a version without names
 	Agents          []*StorageAgent        `protobuf:"bytes,20,rep,name=agents,proto3" json:"agents,omitempty"`                                             // storage agents that run on the node
@@ -1330,6 +1331,13 @@ func (x *NodeRecord) GetSealKey() []byte {
 		return x.SealKey
 	}
 	return nil
+}
+
+func (x *NodeRecord) GetDecommissioned() bool {
+	if x != nil {
+		return x.Decommissioned
+	}
+	return false
 }
 
 func (x *NodeRecord) GetStart() *Start {
@@ -3371,7 +3379,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"into_start\x18\x03 \x01(\fR\tintoStart\"6\n" +
 	"\fLocalityTier\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\"\xd8\x05\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\x80\x06\n" +
 	"\n" +
 	"NodeRecord\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1d\n" +
@@ -3399,7 +3407,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x11since_unix_micros\x18\x10 \x01(\x03R\x0fsinceUnixMicros\x12\x1d\n" +
 	"\n" +
 	"public_key\x18( \x01(\fR\tpublicKey\x12\x19\n" +
-	"\bseal_key\x18) \x01(\fR\asealKey\x12*\n" +
+	"\bseal_key\x18) \x01(\fR\asealKey\x12&\n" +
+	"\x0edecommissioned\x18* \x01(\bR\x0edecommissioned\x12*\n" +
 	"\x05start\x18\x11 \x01(\v2\x14.cairn.meta.v1.StartR\x05start\x12\x12\n" +
 	"\x04name\x18\x12 \x01(\tR\x04name\x123\n" +
 	"\x06agents\x18\x14 \x03(\v2\x1b.cairn.meta.v1.StorageAgentR\x06agents\x12\x1f\n" +

@@ -42,6 +42,10 @@ const (
 	PeerKeepAlive        = 10 * time.Second
 	PeerKeepAliveTimeout = 3 * time.Second
 
+	// DepartureTimeout is how long a decommissioned node may take to finish its clients' requests, and how long the
+	// other nodes keep its connections for that: a heartbeat to learn that it has left, and RequestTimeout.
+	DepartureTimeout = 10 * time.Second
+
 	// ServerWindowBytes is the flow control window: large enough for a snapshot chunk or a large response without a window update.
 	ServerWindowBytes = 1 << 20
 

@@ -172,6 +172,7 @@ func Apply(r *metapb.NodeRecord, e Event, reason string, unixMicros int64) (*met
 	}
 	if to != r.State {
 		out.State, out.Reason, out.SinceUnixMicros = to, reason, unixMicros
+		out.Decommissioned = e == Left
 		if fences(to) {
 			out.Epoch++
 		}

@@ -53,6 +53,9 @@ type FenceHost interface {
 	// OnServing is called when the node starts or stops serving, OnFinal when it will never serve again. Neither may block or call the Fence.
 	OnServing(bool)
 	OnFinal(error)
+	// DrainClients lets the clients of a decommissioned node finish their requests, and then calls done. It must not
+	// block.
+	DrainClients(done func())
 }
 
 // FenceConfig configures a Fence.
@@ -123,7 +126,7 @@ func (f *Fence) Run(ctx context.Context) {
 		case ctx.Err() != nil:
 			return
 		case errors.As(err, &refused):
-			f.end(refused.Reason)
+			f.end(refused.Reason, false)
 			return
 		case errors.As(err, &notYet):
 			f.postpone(notYet.Reason)
@@ -183,7 +186,7 @@ func (f *Fence) Learn(r *metapb.NodeRecord) {
 		return
 	}
 	if liveness.IsFinal(r.State) {
-		f.end(Ended(r).Error())
+		f.end(Ended(r).Error(), r.Decommissioned)
 		return
 	}
 	f.mu.Lock()
@@ -230,16 +233,24 @@ func (f *Fence) requestAnnounce() {
 	}
 }
 
-// end stops serving permanently.
-func (f *Fence) end(reason string) {
+// end stops serving permanently. With drain, a node that serves does so until its clients have gone elsewhere.
+func (f *Fence) end(reason string, drain bool) {
 	f.mu.Lock()
 	over := f.over
 	f.over = true
-	if !over {
-		f.close(&barrier{why: &base.Fenced{Reason: reason}})
-	}
 	f.mu.Unlock()
-	if !over {
+	if over {
+		return
+	}
+	finish := func() {
+		f.mu.Lock()
+		f.close(&barrier{why: &base.Fenced{Reason: reason}})
+		f.mu.Unlock()
 		f.cfg.Host.OnFinal(&Refused{Reason: reason})
+	}
+	if drain && f.Check() == nil {
+		f.cfg.Host.DrainClients(finish)
+	} else {
+		finish()
 	}
 }

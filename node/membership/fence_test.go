@@ -61,6 +61,9 @@ func (w *fenceWorld) OnServing(ok bool) {
 	w.serving <- ok
 }
 
+// DrainClients implements FenceHost.
+func (w *fenceWorld) DrainClients(done func()) { done() }
+
 // OnFinal implements FenceHost.
 func (w *fenceWorld) OnFinal(err error) { w.final <- err }
 

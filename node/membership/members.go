@@ -37,8 +37,10 @@ type Config struct {
 	// OnServing is called when the node starts or stops serving clients, OnFinal when it never will again. Neither may block.
 	OnServing func(bool)
 	OnFinal   func(error)
-	Database  Database
-	Events    *events.Log // nil: events are discarded
+	// Drain returns when the clients of this node have finished their requests. Default: at once.
+	Drain    func(context.Context)
+	Database Database
+	Events   *events.Log // nil: events are discarded
 	// Dial connects to members, and DialJoiner also to nodes that ask to join.
 	Dial, DialJoiner Dialer
 	Logger           *slog.Logger
@@ -426,6 +428,16 @@ func (m *Members) OnServing(ok bool) {
 
 // OnFinal implements FenceHost.
 func (m *Members) OnFinal(err error) { m.cfg.OnFinal(err) }
+
+// DrainClients implements FenceHost.
+func (m *Members) DrainClients(done func()) {
+	go func() { // ends with m.ctx; a caller may be outside the goroutines that Stop waits for
+		defer done()
+		if m.cfg.Drain != nil {
+			m.cfg.Drain(m.ctx)
+		}
+	}()
+}
 
 // OwnRecord implements GossipHost.
 func (m *Members) OwnRecord() *metapb.NodeRecord { return m.Record(m.disk.Node()) }

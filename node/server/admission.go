@@ -161,6 +161,9 @@ func (s *Server) answer(ctx context.Context, req any, info *grpc.UnaryServerInfo
 		return nil, notAdmitted(ctx, info.FullMethod, err)
 	}
 	start := time.Now()
+	if pass.Method.Etcd {
+		s.lastRequest.Store(start.UnixNano())
+	}
 	room := s.newReservation(ctx, info.FullMethod)
 	defer room.cancel()
 	resp, err := s.handle(withPass(ctx, pass), pass, &room, handler)

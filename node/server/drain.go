@@ -74,6 +74,12 @@ func (s *Server) GracefulStop() {
 	}()
 	var web sync.WaitGroup
 	web.Go(func() { s.stopHTTP(true) })
+	if s.services.Leaving() || time.Since(time.Unix(0, s.lastRequest.Load())) < goAwayDelay {
+		select { // clients send further requests until GOAWAY reaches them, even if none is active now
+		case <-done:
+		case <-time.After(goAwayDelay):
+		}
+	}
 	s.calls.drain(done)
 	s.endStreams()
 	// All handlers return now. A client that does not read its last messages, such as the end of a watch, would keep its connection open.

@@ -89,6 +89,8 @@ const (
 	watchLeaderKeys = 1024
 	// watchLeaderKeyBytes limits how much of each of these keys a stream keeps to find its range.
 	watchLeaderKeyBytes = 512
+	// goAwayDelay is how long a stopping server with active clients still admits requests: a slow round trip.
+	goAwayDelay = 500 * time.Millisecond
 	// streamEndGrace is how long a stopping server waits for its clients to receive the end of their streams: a few round trips.
 	streamEndGrace = time.Second
 	// leaseStreamQueue limits the unprocessed keep-alives of one stream. Above that, flow control stops the client.

@@ -101,13 +101,14 @@ func (c *Config) Validate() error {
 // registered before Serve.
 type Server struct {
 	*grpc.Server
-	services *services // the Config, and the parts of the node
-	health   *health.Server
-	healthMu sync.Mutex              // orders the updates of health
-	serving  atomic.Bool             // see SetServing
-	late     map[string]*lateService // by name
-	calls    *calls                  // active ones, which a stop drains
-	counts   counts
+	services    *services // the Config, and the parts of the node
+	health      *health.Server
+	healthMu    sync.Mutex              // orders the updates of health
+	serving     atomic.Bool             // see SetServing
+	late        map[string]*lateService // by name
+	calls       *calls                  // active ones, which a stop drains
+	counts      counts
+	lastRequest atomic.Int64 // when the last unary request of a client began, in Unix nanoseconds
 	// methods returns the permissions by full method name. It is first called by Serve, when all services are registered.
 	methods func() (map[string]*auth.Method, error)
 

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/internal/openfiles"
 	"github.com/cairndb/cairn/meta/liveness"
@@ -26,6 +27,7 @@ type identity struct {
 	chains [][]*x509.Certificate // of a user, each from its certificate to a root
 	shown  []*x509.Certificate   // of a node, as it has sent them
 	since  time.Time             // of the connection
+	left   time.Time             // when the node was first seen to be decommissioned
 }
 
 // account is a set of connections with a common limit.
@@ -103,7 +105,7 @@ func (c *Credentials) review() {
 	for raw, id := range open {
 		if !isClosed(raw) {
 			err := c.check(id)
-			if err == nil {
+			if err == nil || c.departing(raw, id) {
 				continue
 			}
 			if raw.Close() == nil && c.complaints.first(err.Error(), c.cfg.Now()) {
@@ -112,6 +114,23 @@ func (c *Credentials) review() {
 		}
 		s.forget(raw)
 	}
+}
+
+// departing reports whether a connection is that of a node which has just been decommissioned, and still forwards the
+// last requests of its clients. A node that was removed by force gets no such time.
+func (c *Credentials) departing(raw net.Conn, id identity) bool {
+	if id.Kind != caller.Node || !c.cfg.Registry.Record(id.Node).GetDecommissioned() {
+		return false
+	}
+	s := &c.conns
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	id, open := s.open[raw]
+	if open && id.left.IsZero() {
+		id.left = time.Now()
+		s.open[raw] = id
+	}
+	return open && time.Since(id.left) < base.DepartureTimeout
 }
 
 // closeUnrecorded closes the connections of nodes that are still known only by their certificates after recordWait, unless `sys` has their records.
