@@ -113,9 +113,9 @@ func (r *Replicas) Export(ctx context.Context, req *archivepb.ExportRequest) (*a
 	return r.store.Export(id, req, r.exports.pace(ctx))
 }
 
-// local returns this node if it has a replica of the range, and otherwise its leader.
+// local returns this node if it has a replica of the range that can catch up, and otherwise the range's leader.
 func (r *Replicas) local(l router.Leader) base.NodeID {
-	if r.store.Has(base.RangeID(l.Range.RangeId)) {
+	if r.store.Has(base.RangeID(l.Range.RangeId)) && !r.store.DiskStalled() {
 		return r.node
 	}
 	return l.Node

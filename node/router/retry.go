@@ -167,9 +167,9 @@ func (r *Router) localReplica(id base.RangeID) route.LocalReplica {
 	return local
 }
 
-// preferLocal returns this node as the target if it has a replica.
+// preferLocal returns this node as the target if it has a replica that can catch up.
 func (r *Router) preferLocal(to target) target {
-	if r.store.Has(to.id) {
+	if r.store.Has(to.id) && !r.store.DiskStalled() {
 		to.node = r.cfg.Node
 	}
 	return to

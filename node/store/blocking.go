@@ -50,7 +50,13 @@ func (s *Store) Wait(ctx context.Context, start func(deadline base.Instant, done
 }
 
 // AwaitRead returns when the local replica has applied everything that a linearizable read must see if it starts now.
+// A follower with a stalled disk applies nothing, so it returns a *base.NotLeader at once.
 func (s *Store) AwaitRead(ctx context.Context, id base.RangeID) error {
+	if s.DiskStalled() {
+		if st, ok := s.State(id); ok && st.Role != raftgroup.Leader {
+			return &base.NotLeader{Range: id, HintNode: st.LeaderNode, HintReplica: st.Leader}
+		}
+	}
 	_, span := tracing.Start(ctx, "store.read_index")
 	span.SetRange(id)
 	_, err := s.Wait(ctx, func(deadline base.Instant, done Done) { s.ReadIndex(id, deadline, done) })

@@ -344,6 +344,9 @@ func (p *supports) synced(began base.Instant, probe bool) {
 // probe makes a small synced write to check an idle disk.
 func (p *supports) probe() { p.s.syncWrite(pendingSync{probe: true}) }
 
+// DiskStalled reports whether the disk has completed no sync for so long that this node gives up its leases.
+func (s *Store) DiskStalled() bool { return s.supports.diskStalled.Load() }
+
 // Answers reports whether a node has answered this one within the duration of a support promise. known is false if that is unknown, because
 // the nodes share no range or this node's disk is stalled and it requests no support.
 func (s *Store) Answers(node base.NodeID) (answers, known bool) {
