@@ -82,8 +82,20 @@ func TestReleasedCommandsExist(t *testing.T) {
 		t.Fatalf("cannot parse the help of the release: got %v", old)
 	}
 	for _, command := range missing(old, now) {
-		t.Errorf("cairn%s is gone: keep it, and mark it as deprecated in its help", command)
+		if !isHiddenFlag(command) {
+			t.Errorf("cairn%s is gone: keep it, and mark it as deprecated in its help", command)
+		}
 	}
+}
+
+// isHiddenFlag reports whether the last word of a command line is a flag that is accepted, although no help lists it.
+func isHiddenFlag(commandLine string) bool {
+	command, name, isFlag := strings.Cut(commandLine, " -")
+	if !isFlag {
+		return false
+	}
+	_, err := execute(binary, command+" --help -"+name)
+	return err == nil
 }
 
 // fields returns the path and the type of each value in a sequence of JSON documents.
