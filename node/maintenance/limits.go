@@ -20,6 +20,8 @@ const (
 	// checkTries limits how often a check repeats a request, and how often it restarts a range that was compacted, split or moved during the
 	// comparison.
 	checkTries = 8
+	// saveAttempts limits the attempts of one step of a snapshot. They outlast an election, but not an outage.
+	saveAttempts = 3
 	// defragmentCatchUp limits how long a defragmentation waits for replicas that lag or have no leader: well below etcdctl's time-out of 5 s.
 	defragmentCatchUp = time.Second
 	// quotaInterval is the interval at which a store's size is checked. Writes of one interval may exceed the quota.

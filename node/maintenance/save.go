@@ -2,6 +2,7 @@ package maintenance
 
 import (
 	"context"
+	"errors"
 	"io"
 	"math"
 
@@ -71,7 +72,7 @@ func Save(ctx context.Context, src *Source, w io.Writer) error {
 func fixRevisions(ctx context.Context, src *Source) ([]keyspaceAt, error) {
 	spaces := []keyspaceAt{{id: base.KeyspaceDefault, name: base.KeyspaceDefault.String()}}
 	var made []*metapb.KeyspaceRecord
-	err := withTimeout(ctx, func(ctx context.Context) (err error) {
+	err := runStep(ctx, func(ctx context.Context) (err error) {
 		made, err = src.Keyspaces(ctx)
 		return err
 	})
@@ -85,7 +86,7 @@ func fixRevisions(ctx context.Context, src *Source) ([]keyspaceAt, error) {
 	}
 	for i := range spaces {
 		k := &spaces[i]
-		err := withTimeout(ctx, func(ctx context.Context) (err error) {
+		err := runStep(ctx, func(ctx context.Context) (err error) {
 			if k.revision, err = src.Cluster.Fix(ctx, k.id); err != nil || !k.id.Single() {
 				return err
 			}
@@ -100,11 +101,19 @@ func fixRevisions(ctx context.Context, src *Source) ([]keyspaceAt, error) {
 	return spaces, nil
 }
 
-// withTimeout runs a step with the time-out of a request. Only the client limits the duration of the whole snapshot.
-func withTimeout(ctx context.Context, step func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
-	defer cancel()
-	return step(ctx)
+// runStep runs a step with the time-out of a request. Only the client limits the duration of the whole snapshot. A step
+// changes nothing that a client can see, so it is repeated if the leader of a range fails meanwhile.
+func runStep(ctx context.Context, step func(context.Context) error) error {
+	for attempts := 1; ; attempts++ {
+		attempt, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+		err := step(attempt)
+		cancel()
+		_, unanswered := errors.AsType[*base.Ambiguous](err)
+		_, leaderless := errors.AsType[*base.NotLeader](err)
+		if !unanswered && !leaderless || attempts == saveAttempts || ctx.Err() != nil {
+			return err
+		}
+	}
 }
 
 // save writes a keyspace.
@@ -138,7 +147,7 @@ func (x *keyspaceSaver) page(ctx context.Context, req *archivepb.ExportRequest) 
 	if req.After == nil {
 		req.After = &rangepb.VersionPosition{Revision: math.MaxInt64} // sorts before the first version of the first key
 	}
-	err = withTimeout(ctx, func(ctx context.Context) (err error) {
+	err = runStep(ctx, func(ctx context.Context) (err error) {
 		page, err = x.c.ExportPage(ctx, x.k.id, x.pin, req)
 		return err
 	})

@@ -2,7 +2,9 @@ package maintenance
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -21,6 +23,7 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/router/routertest"
+	"github.com/cairndb/cairn/node/store"
 )
 
 // keyIn returns the first key of the range with a number.
@@ -118,5 +121,41 @@ func TestBackupOfManyRangesIsConsistent(t *testing.T) {
 	if lead := got[cause] - got[effect]; len(got) != 4 || lead != 0 && lead != 1 || got[left] != got[right] {
 		t.Errorf("restored %v, want four keys, %s equal to %s or one ahead, and %s equal to %s",
 			got, cause, effect, left, right)
+	}
+}
+
+// failingPages fails the first requests for pages.
+type failingPages struct {
+	BackupCluster
+	errs []error
+}
+
+func (f *failingPages) ExportPage(
+	ctx context.Context, ks base.KeyspaceID, pin *store.Pin, req *archivepb.ExportRequest,
+) (*archivepb.ExportResponse, error) {
+	if len(f.errs) == 0 {
+		return f.BackupCluster.ExportPage(ctx, ks, pin, req)
+	}
+	err := f.errs[0]
+	f.errs = f.errs[1:]
+	return nil, err
+}
+
+func TestBackupOutlastsFailureOfLeader(t *testing.T) {
+	c := newCluster(t, 1)
+	c.put(base.KeyspaceDefault, "k", "v")
+	save := func(errs ...error) error {
+		return Save(t.Context(), &Source{
+			Cluster: &failingPages{c.replicas[1], errs}, Pin: c.Nodes[1].Store.Pin,
+			Beginning: &archivepb.Beginning{ClusterId: 7},
+			Keyspaces: func(context.Context) ([]*metapb.KeyspaceRecord, error) { return nil, nil },
+		}, io.Discard)
+	}
+	noLeader := &base.NotLeader{Range: base.RangeDefault}
+	if err := save(&base.Ambiguous{Cause: context.DeadlineExceeded}, noLeader); err != nil {
+		t.Errorf("during an election: got %v, want no error", err)
+	}
+	if err := save(slices.Repeat([]error{noLeader}, saveAttempts)...); !errors.Is(err, noLeader) {
+		t.Errorf("during an outage: got %v, want %v", err, noLeader)
 	}
 }
