@@ -8,6 +8,9 @@ const (
 	pollInterval = 250 * time.Millisecond
 	// retryInterval is the pause before a server is started again, or tries again to join.
 	retryInterval = 500 * time.Millisecond
+	// maxBackoff limits the additional pause for a server that keeps failing, until it has run for stableAfter.
+	maxBackoff  = 10 * time.Second
+	stableAfter = 10 * time.Second
 	// statusTimeout is the time after which a server counts as down. It answers from memory.
 	statusTimeout = time.Second
 	// requestTimeout limits a request that needs a quorum. etcd drops proposals silently during an election, or during another change of members.

@@ -35,6 +35,7 @@ type server struct {
 	placement placement // of the last Follow
 	voters    int       // as the local member last knew them; 0: unknown
 	status    shard.Status
+	failure   string // of the last run
 	notify    func()
 }
 
@@ -53,15 +54,31 @@ func (s *server) start() {
 		if s.hasData() {
 			s.run(ctx, nil)
 		}
+		var backoff time.Duration
 		for waiting := ""; ctx.Err() == nil; pause(ctx, retryInterval) {
 			if flags, err := s.prepare(ctx); err == nil {
+				started := time.Now()
 				s.run(ctx, flags)
+				if time.Since(started) > stableAfter {
+					backoff = 0
+				}
+				s.rest(ctx, backoff)
+				backoff = min(2*backoff+retryInterval, maxBackoff)
 			} else if err.Error() != waiting && ctx.Err() == nil {
 				waiting = err.Error()
 				s.log.Info("waiting to join", "reason", err)
 			}
 		}
 	})
+}
+
+// rest delays the next start of a server that keeps failing: each start may make the leader change its members, and
+// send a snapshot. Follow clears the failure, so rest reports it again.
+func (s *server) rest(ctx context.Context, d time.Duration) {
+	for until := time.Now().Add(d); time.Now().Before(until) && ctx.Err() == nil; {
+		pause(ctx, retryInterval)
+		s.update(func(st *shard.Status) { st.Failure = s.failure })
+	}
 }
 
 // prepare returns the flags with which etcd may start: none if it restarts from its data. An error is the reason to wait.
@@ -119,10 +136,12 @@ func (s *server) run(ctx context.Context, flags []string) {
 	wg.Wait()
 	err := context.Cause(running)
 	s.update(func(st *shard.Status) {
+		s.failure = ""
 		st.Leader, st.Followers, st.Held = 0, nil, shard.Held{Missing: errors.Is(err, errDataLost)}
 		if !errors.Is(err, context.Canceled) && !s.placement.Self.Leaving { // a member exits when it is removed
 			s.log.Warn("etcd has stopped", "reason", err)
 			st.Failure = fmt.Sprintf("etcd has stopped: %v (see %s)", err, s.path("etcd.log"))
+			s.failure = st.Failure
 		}
 	})
 }

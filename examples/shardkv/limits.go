@@ -14,6 +14,7 @@ const (
 	maxHold       = 100 * time.Millisecond // a request waits this long for a leader: longer than a hand-over
 	maxLag        = time.Second            // a follower that takes longer to acknowledge has fallen behind
 	retryPause    = 100 * time.Millisecond // after a failed connection; short, because a restarted process soon leads again
+	maxCopyPause  = 3 * time.Second        // between failed snapshots; after 4 s, Cairn forgets a refusal
 	pingInterval  = 10 * time.Second       // detects dead connections; gRPC's minimum
 	pingTimeout   = 3 * time.Second        // also limits TCP's retransmissions, whose backoff would outlast a partition
 	closeTimeout  = time.Second            // for running requests, which may never get a majority

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"sync"
+	"time"
 
 	"github.com/cockroachdb/pebble/v2"
 
@@ -30,9 +31,10 @@ type replica struct {
 	leader    *leader              // nil unless the copy leads
 	followers map[copyID]*follower // they may fetch before Cairn has called Lead here
 
-	source   *queue             // nil unless the copy follows
-	heard    *kvpb.Position     // end of the leader's log
-	stopCopy context.CancelFunc // nil unless a snapshot is being received
+	source    *queue             // nil unless the copy follows
+	heard     *kvpb.Position     // end of the leader's log
+	stopCopy  context.CancelFunc // nil unless a snapshot is being received
+	copyPause time.Duration      // before the next snapshot; it doubles until one succeeds
 }
 
 func emptyMeta() *kvpb.Meta { return &kvpb.Meta{Start: &kvpb.Position{}, Last: &kvpb.Position{}} }

@@ -48,8 +48,11 @@ func (r *replica) startCopy(conn *grpc.ClientConn) {
 	b, req := r.db.pebble.NewBatch(), &kvpb.SnapshotRequest{Fetch: r.fetch()}
 	r.erase(b, kindItems+1-r.meta.Slot) // an earlier snapshot may have failed halfway
 	r.write(b)
+	pause := r.copyPause // each attempt makes the leader read the whole shard
+	r.copyPause = min(max(2*pause, retryPause), maxCopyPause)
 	r.db.wg.Go(func() {
 		defer cancel()
+		sleep(ctx, pause)
 		rpc, err := kvpb.NewShardKVClient(conn).Snapshot(ctx, req)
 		for part := (&kvpb.SnapshotResponse{}); err == nil && part.Meta == nil; {
 			sum := part.Checksum
@@ -61,11 +64,12 @@ func (r *replica) startCopy(conn *grpc.ClientConn) {
 				slog.Info("copy started", "shard", r.id)
 			}
 		}
-		if slog.Info("copy ended", "shard", r.id, "error", err); err != nil {
-			sleep(ctx, retryPause)
-		}
+		slog.Info("copy ended", "shard", r.id, "error", err)
 		r.mu.Lock()
 		defer r.mu.Unlock()
+		if err == nil {
+			r.copyPause = 0
+		}
 		if ctx.Err() == nil {
 			r.stopCopy = nil
 			r.source.add(r.id)

@@ -287,16 +287,43 @@ func TestDamagedSnapshotIsReported(t *testing.T) {
 	c := newCopies(t)
 	c.elect(0, 1)
 	c.put("a", "")
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	c.check(err)
-	server := grpc.NewServer(grpc.WaitForHandlers(true))
-	defer server.Stop()
-	kvpb.RegisterShardKVServer(server, corrupting{DB: c.leader})
-	go func() { _ = server.Serve(l) }()
-	c.goal.Leader.Endpoint = l.Addr().String()
+	c.damageSnapshots()
 	c.follow(2)
-	await(t, c.ctx, "a checksum failure", func() bool { return strings.Contains(c.status(c.dbs[2]).Failure, "checksum") })
+	c.awaitChecksumFailure(2)
 	c.goal.Leader = c.goal.Members[0]
 	c.follow(2)
 	c.awaitCaughtUp(2, true)
+}
+
+// Cairn calls Follow again after each failure, and each snapshot makes the leader read the whole shard.
+func TestFailingSnapshotsBackOff(t *testing.T) {
+	c := newCopies(t)
+	c.elect(0, 1)
+	c.put("a", "")
+	c.damageSnapshots()
+	start := time.Now()
+	for range 4 {
+		c.follow(2)
+		c.awaitChecksumFailure(2)
+	}
+	if took, want := time.Since(start), 700*time.Millisecond; took < want {
+		t.Errorf("four snapshots took %s, want pauses of at least %s", took, want)
+	}
+}
+
+// damageSnapshots makes new followers reach the leader through a server that damages snapshots.
+func (c *copies) damageSnapshots() {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	c.check(err)
+	server := grpc.NewServer(grpc.WaitForHandlers(true))
+	c.Cleanup(server.Stop)
+	kvpb.RegisterShardKVServer(server, corrupting{DB: c.leader})
+	go func() { _ = server.Serve(l) }()
+	c.goal.Leader.Endpoint = l.Addr().String()
+}
+
+func (c *copies) awaitChecksumFailure(i int) {
+	await(c.T, c.ctx, "a checksum failure", func() bool {
+		return strings.Contains(c.status(c.dbs[i]).Failure, "checksum")
+	})
 }

@@ -71,6 +71,9 @@ const (
 	snapshotAttempts = 8
 	// snapshotRetryMin is the pause before a broken snapshot stream is reopened. It doubles with each attempt.
 	snapshotRetryMin = 100 * time.Millisecond
+	// snapshotRetryMax limits the pause between failed snapshots for one replica, which doubles from snapshotRetryMin.
+	// It is also how long a repaired receiver may have to wait.
+	snapshotRetryMax = 15 * time.Second
 	// snapshotStallTime is how long a sender waits for a receiver that makes no progress, while other snapshots may wait for its slot. A working disk
 	// takes snapshotCreditBytes much sooner. At the end, the receiver also gets the time to read all files at snapshotVerifyBytesPerSecond.
 	snapshotStallTime            = time.Minute

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"path/filepath"
 	"slices"
 	"time"
@@ -49,7 +50,16 @@ func (sn *snapshots) send(m raftgroup.Message) {
 
 // sendOne sends the range's state in a table format that the receiver can read. If the receiver rejects the format, its response contains the newest one
 // that it reads, and sendOne exports the state again.
-func (sn *snapshots) sendOne(ctx context.Context, m raftgroup.Message, p *sendProgress) error {
+func (sn *snapshots) sendOne(ctx context.Context, m raftgroup.Message, p *sendProgress) (err error) {
+	key := sendKey{m.Range, m.ToReplica}
+	if err := sn.backOff(ctx, key); err != nil {
+		return err
+	}
+	defer func() {
+		if p.size.Load() > 0 { // an attempt without an export costs nothing
+			sn.recordOutcome(key, err)
+		}
+	}()
 	if err := sn.out.Acquire(ctx, 1); err != nil {
 		return err
 	}
@@ -64,6 +74,34 @@ func (sn *snapshots) sendOne(ctx context.Context, m raftgroup.Message, p *sendPr
 		if !errors.As(err, &refused) || sn.formatFor(m.ToNode) >= format {
 			return err
 		}
+	}
+}
+
+// backOff waits after a failed snapshot. Raft asks again with the next heartbeat, and each attempt exports the whole
+// range, so a receiver with a full disk would keep the leader's disk busy.
+func (sn *snapshots) backOff(ctx context.Context, key sendKey) error {
+	sn.mu.Lock()
+	last, failed := sn.failed[key]
+	sn.mu.Unlock()
+	if failed {
+		select {
+		case <-time.After(last.pause - time.Since(last.at)):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+func (sn *snapshots) recordOutcome(key sendKey, err error) {
+	sn.mu.Lock()
+	defer sn.mu.Unlock()
+	pause := min(max(2*sn.failed[key].pause, snapshotRetryMin), snapshotRetryMax)
+	maps.DeleteFunc(sn.failed, func(k sendKey, f sendFailure) bool {
+		return k == key || sn.sending[k] == nil && time.Since(f.at) > 2*snapshotRetryMax
+	})
+	if err != nil {
+		sn.failed[key] = sendFailure{time.Now(), pause}
 	}
 }
 

@@ -116,3 +116,19 @@ func TestSlowSnapshotIsNotCanceled(t *testing.T) {
 		}
 	})
 }
+
+// Raft asks again with the next heartbeat, and each attempt exports the whole range.
+func TestFailingSnapshotsBackOff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		l, _, m, b := snapshotPair(t, func(int, *rangepb.SnapshotMessage) error { return nil })
+		m.ToReplica, m.Raft.To = 99, new(uint64(99)) // the receiver refuses it
+		for start := time.Now(); time.Since(start) < time.Minute && b.streams <= 15; {
+			if err := l.s.snapshots.sendOne(context.Background(), m, &sendProgress{}); err == nil {
+				t.Fatal("got no error, want a refusal")
+			}
+		}
+		if b.streams > 15 {
+			t.Errorf("got %d exports within a minute, want at most 15", b.streams)
+		}
+	})
+}

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/semaphore"
 	"golang.org/x/time/rate"
@@ -35,6 +36,7 @@ type snapshots struct {
 	mu      sync.Mutex
 	staged  map[string]*staged // partly or fully received, by token
 	sending map[sendKey]*sendProgress
+	failed  map[sendKey]sendFailure            // recent failures after an export
 	formats map[base.NodeID]engine.TableFormat // newest format that each node reads, from its last response to an offer
 	stats   SnapshotStats
 }
@@ -49,6 +51,12 @@ type SnapshotStats struct {
 type sendKey struct {
 	id base.RangeID
 	to base.ReplicaID
+}
+
+// sendFailure delays the next snapshot for a replica.
+type sendFailure struct {
+	at    time.Time
+	pause time.Duration
 }
 
 // sendProgress is the progress of a snapshot that is being sent. size is 0 until the export is complete.
@@ -96,6 +104,7 @@ func newSnapshots(s *Store) *snapshots {
 		rate: rate.NewLimiter(base.SnapshotBytesPerSecond, snapshotBurstBytes),
 		read: rate.NewLimiter(base.SnapshotBytesPerSecond, snapshotBurstBytes), ctx: ctx, cancel: cancel,
 		staged: make(map[string]*staged), sending: make(map[sendKey]*sendProgress),
+		failed:  make(map[sendKey]sendFailure),
 		formats: make(map[base.NodeID]engine.TableFormat), warn: rate.Sometimes{Interval: snapshotWarnInterval},
 	}
 }
