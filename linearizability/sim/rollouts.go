@@ -320,3 +320,6 @@ func (s *survey) Leaders(node uint64) (n uint64) {
 
 // Holders implements rollout.Survey. Every simulated node tries the documents, whatever it holds.
 func (s *survey) Holders(string) []uint64 { return nil }
+
+// ShardLeaders implements rollout.Survey. The order of the nodes does not matter to the simulator's rules.
+func (s *survey) ShardLeaders() []uint64 { return nil }

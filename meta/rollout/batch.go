@@ -78,12 +78,14 @@ func stageName(stages []string, at int) string {
 	return stages[at]
 }
 
-// Plan describes the batches of a rollout that starts now, if all nodes are healthy. See Survey.Holders for holders.
-func Plan(s *State, op *metapb.Operation, holders []uint64) (steps []string) {
+// Plan describes the batches of a rollout that starts now, if all nodes are healthy.
+func Plan(s *State, op *metapb.Operation, survey Survey) (steps []string) {
 	r := &metapb.Rollout{Policy: op.Rollout.Policy}
 	scope, domains := s.scope(op.Rollout), s.domains()
-	first := filter(scope, func(id uint64) bool { return has(holders, id) })
-	for left := slices.Concat(first, without(scope, holders)); len(left) > 0; left = without(left, r.Passed) {
+	holders, primaries := survey.Holders(op.Rollout.Document), survey.ShardLeaders()
+	order := slices.Concat(without(scope, primaries), filter(scope, func(id uint64) bool { return has(primaries, id) }))
+	first := filter(order, func(id uint64) bool { return has(holders, id) })
+	for left := slices.Concat(first, without(order, holders)); len(left) > 0; left = without(left, r.Passed) {
 		batch, stage := nextBatch(r, scope, left, domains)
 		step := fmt.Sprintf("%s: %s", stage, operation.FormatNodes(batch))
 		if domain := domains[batch[0]]; domain != base.NodeID(batch[0]).String() {

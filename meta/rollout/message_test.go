@@ -1,6 +1,7 @@
 package rollout_test
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -87,5 +88,18 @@ func TestPausedDriverPermitsNoRestart(t *testing.T) {
 	d.Step(w.now, 0, survey)
 	if got := d.OnHeartbeat(w.now, w.node(1).heartbeat()).Restart; got != nil {
 		t.Errorf("got a restart by a survey that is a minute old: %v", got)
+	}
+}
+
+// A change of a primary may end all its sessions, so a standby tries it first.
+func TestCanaryLeadsNoShard(t *testing.T) {
+	for _, command := range [][2]string{{"config", `document:"storage" to:2`}, {"restart"}} {
+		w := newWorld(1, 3)
+		w.holders, w.primaries = []uint64{1, 2, 3}, []uint64{1}
+		play(t, w, command, [2]string{"plan", "1"}, [2]string{"until", "reserved n"})
+		got := w.sys.Operations[0].Nodes
+		if len(got) != 1 || got[0] != 2 || !strings.Contains(w.log.String(), "canary: n2") {
+			t.Errorf("%s: got canary %v, want n2, also in the plan\n%s", command[0], got, &w.log)
+		}
 	}
 }

@@ -78,6 +78,8 @@ type Survey interface {
 	Leaders(node uint64) uint64
 	// Holders returns the nodes that have a copy of a shard of the group, sorted.
 	Holders(group string) []uint64
+	// ShardLeaders returns the nodes that lead a shard of any group, sorted.
+	ShardLeaders() []uint64
 }
 
 // Rollouts returns the active rollouts.

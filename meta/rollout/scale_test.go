@@ -22,7 +22,7 @@ func startLarge(t testing.TB) (*world, *metapb.Operation) {
 func TestWritesOfThousandNodes(t *testing.T) {
 	w, op := startLarge(t)
 	const batches = 1 + 3*4 // the canary, then zones of 333 nodes in batches of up to 100
-	if got := len(rollout.Plan(w.sys, op, nil)); got != batches {
+	if got := len(rollout.Plan(w.sys, op, w.survey(true))); got != batches {
 		t.Errorf("got a plan of %d batches, want %d", got, batches)
 	}
 	w.run(10 * time.Second)

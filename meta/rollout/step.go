@@ -36,6 +36,7 @@ type step struct {
 	now       base.Instant
 	nowMicros int64
 	holders   []uint64 // set by reserve: the nodes with shards of the document's group
+	primaries []uint64 // likewise: the nodes that lead shards
 }
 
 func (s *step) next() *Change {
@@ -56,7 +57,7 @@ func (s *step) next() *Change {
 func (s *step) reserve() *Change {
 	scope := s.state.scope(s.r)
 	left := without(scope, s.r.Passed)
-	s.holders = s.survey.Holders(s.r.Document)
+	s.holders, s.primaries = s.survey.Holders(s.r.Document), s.survey.ShardLeaders()
 	if s.r.Reverting {
 		left = s.toRevert()
 	}
@@ -132,11 +133,15 @@ func (s *step) unsupported() string {
 }
 
 // evidence rates a node as a canary. One without the database, its shards or clients would pass whatever it gets.
+// Among the nodes with shards, those that lead none come first: a change of a primary may end its sessions.
 func (s *step) evidence(id uint64) (rating int) {
 	if doc := s.status(id); doc.GetSubscribed() || doc.GetHasFile() {
-		rating += 4
+		rating += 8
 	}
 	if has(s.holders, id) {
+		rating += 4
+	}
+	if !has(s.primaries, id) {
 		rating += 2
 	}
 	if latency(s.heard[id].GetLoad()) > 0 {

@@ -64,7 +64,7 @@ func (w *world) act(verb, rest string) error {
 		_, err := w.start(r)
 		return err
 	case "plan": // ID
-		w.log.WriteString(strings.Join(rollout.Plan(w.sys, w.sys.Operations[id-1], w.holders), "\n") + "\n")
+		w.log.WriteString(strings.Join(rollout.Plan(w.sys, w.sys.Operations[id-1], w.survey(true)), "\n") + "\n")
 	case "pause": // ID
 		w.put(rollout.Pause(w.sys.Operations[id-1], w.micros()))
 	case "resume": // ID

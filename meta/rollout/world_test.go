@@ -30,10 +30,11 @@ type world struct {
 	net     []message
 	lossy   bool // messages are lost and delayed, and transactions commit late
 
-	ranges   [][]uint64 // voters
-	holders  []uint64   // nodes with shards of the documents' groups
-	stopping []uint64   // as the scheduler knows them
-	move     *move
+	ranges    [][]uint64 // voters
+	holders   []uint64   // nodes with shards of the documents' groups
+	primaries []uint64   // nodes that lead shards
+	stopping  []uint64   // as the scheduler knows them
+	move      *move
 
 	flaws    map[string]string // by version: slow, errors, shunned (by clients), refused (by the database or launcher), half (applied), sick
 	binaries []string          // installed on all nodes
@@ -233,16 +234,16 @@ func (w *world) waiting() []*metapb.RolloutProgress {
 
 // survey implements rollout.Survey. It is empty unless the driver has asked for it.
 type survey struct {
-	began   base.Instant
-	ranges  [][]uint64
-	absent  []uint64 // down or behind
-	holders []uint64
+	began              base.Instant
+	ranges             [][]uint64
+	absent             []uint64 // down or behind
+	holders, primaries []uint64
 }
 
 func (w *world) survey(needed bool) *survey {
 	s := &survey{began: w.now}
 	if needed {
-		s.ranges, s.holders = slices.Clone(w.ranges), w.holders
+		s.ranges, s.holders, s.primaries = slices.Clone(w.ranges), w.holders, w.primaries
 		for _, n := range w.nodes {
 			if !n.well() {
 				s.absent = append(s.absent, n.id)
@@ -278,6 +279,8 @@ func (s *survey) Leaders(id uint64) uint64 {
 }
 
 func (s *survey) Holders(string) []uint64 { return s.holders }
+
+func (s *survey) ShardLeaders() []uint64 { return s.primaries }
 
 func except(ids, others []uint64) []uint64 {
 	return slices.DeleteFunc(slices.Clone(ids), func(id uint64) bool { return slices.Contains(others, id) })

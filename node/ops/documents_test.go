@@ -96,8 +96,8 @@ func TestPlanStartsWithNodeThatHasShards(t *testing.T) {
 	d := w.ranges[101]
 	d.Shard, d.Replicas = &metapb.ShardSettings{Group: "db"}, d.Replicas[1:]
 	w.putDescriptor(t, d)
-	if _, steps, err := m.Begin(t.Context(), rollOut(1), true); err != nil || steps[0] != "1/4 canary: n2 in zone=z2" {
-		t.Errorf("got %v, error %v; want n2 first", steps, err)
+	if _, steps, err := m.Begin(t.Context(), rollOut(1), true); err != nil || steps[0] != "1/4 canary: n4 in zone=z1" {
+		t.Errorf("got %v, error %v; want n4 first: n1 has no copy, and n2 leads", steps, err)
 	}
 }
 

@@ -39,10 +39,10 @@ func (m *Manager) beginRollout(ctx context.Context, asked *metapb.Rollout, dryRu
 			return false, nil
 		}
 		survey := rolloutSurvey{cluster: &cluster{}}
-		if dryRun && op.Rollout.Document != "" {
+		if dryRun {
 			survey.collect(ctx, m, r)
 		}
-		if steps = rollout.Plan(s, op, survey.Holders(op.Rollout.Document)); dryRun {
+		if steps = rollout.Plan(s, op, &survey); dryRun {
 			op.OpId = 0
 			return false, nil
 		}
@@ -275,6 +275,17 @@ func (s *rolloutSurvey) Leaders(node uint64) (n uint64) {
 		}
 	}
 	return n
+}
+
+// ShardLeaders implements rollout.Survey.
+func (s *rolloutSurvey) ShardLeaders() []uint64 {
+	nodes := map[uint64]bool{}
+	for i := range s.ranges {
+		if r := &s.ranges[i]; r.Shard != nil {
+			nodes[r.leader] = true
+		}
+	}
+	return slices.Sorted(maps.Keys(nodes))
 }
 
 // Holders implements rollout.Survey.
