@@ -86,6 +86,9 @@ type Range struct {
 	Refused map[base.NodeID]string
 	// Behind lists the nodes whose replica is down or has not caught up, as reported by the leader.
 	Behind []base.NodeID
+	// Unfit lists the nodes whose copy of a shard could not take over now. They count for quorums under the present
+	// leader. A shard with such a copy is not balanced.
+	Unfit []base.NodeID
 	// Busy is the reason why the range must not change now, such as a merge. Empty if it may.
 	Busy string
 	// Wanted lists the nodes that an operation requested. nil leaves the choice to the planner. The same holds for WantedLeader.

@@ -1,6 +1,9 @@
 package allocator
 
-import "fmt"
+import (
+	"fmt"
+	"slices"
+)
 
 // Leaders leave slow nodes first, before any replica does, and lead where the placement prefers.
 
@@ -15,7 +18,7 @@ func (p *pass) mayLead(at slot) bool {
 func (p *pass) bestLeader(v *view, among, fresh set, but slot) slot {
 	best, bestRank, bestDelta := none, 0, 0.0
 	for _, n := range among.slice() {
-		if n == but || !v.caughtUp.has(n) && !fresh.has(n) || !p.mayLead(n) {
+		if n == but || !v.caughtUp.has(n) && !fresh.has(n) || slices.Contains(v.x.unfit, n) || !p.mayLead(n) {
 			continue
 		}
 		rank, delta := v.r.rank(p.s.nodes[n].class), p.targetLoad.deltaAddLeader(&p.s.nodes[n], v.e.load)
@@ -39,6 +42,9 @@ func wantsLeader(s *Snapshot, v *view) bool {
 	}
 	rank := v.r.rank(s.nodes[l].class)
 	for _, n := range v.caughtUp.slice() {
+		if slices.Contains(v.x.unfit, n) {
+			continue
+		}
 		if x := &s.nodes[n]; v.r.rank(x.class) < rank && x.State == Active && !x.Draining && !x.Cordoned && x.Slow == "" {
 			return true
 		}

@@ -90,6 +90,12 @@ func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 			a.out.list[a.out.last].Quorum = true
 			return
 		}
+		if unfit := a.unfitLeft(v); a.nodes[v.e.leader] && caughtUp-unfit < need {
+			a.out.add(v.e.id, "a shard would lose its leader, and too few of its other copies could take over",
+				"correct the problems that cairn status names")
+			a.out.list[a.out.last].Quorum = true
+			return
+		}
 		// Constraints on all replicas hold for those that stay.
 		if slices.ContainsFunc(v.r.Constraints, func(k Constraint) bool { return k.Replicas > 0 }) {
 			a.checkConstraints(v, spare)
@@ -100,6 +106,16 @@ func SafeToStop(s *Snapshot, nodes []base.NodeID) []Finding {
 	})
 	a.checkSpace("stop fewer nodes at once, or free disk space first")
 	return a.out.list
+}
+
+// unfitLeft returns how many of the remaining up-to-date voters could not take over.
+func (a *impact) unfitLeft(v *view) (n int) {
+	for _, m := range v.x.unfit {
+		if v.caughtUp.has(m) && !a.nodes[m] {
+			n++
+		}
+	}
+	return n
 }
 
 // votersElsewhere returns the number of the range's voters on other nodes.

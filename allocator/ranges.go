@@ -67,7 +67,7 @@ func (s *Snapshot) newRow() row {
 
 func (s *Snapshot) putExtra(at row, r *Range) {
 	e := &s.entries[at]
-	if r.Busy == "" && r.Wanted == nil && r.WantedLeader == 0 && len(r.Refused) == 0 {
+	if r.Busy == "" && r.Wanted == nil && r.WantedLeader == 0 && len(r.Refused) == 0 && len(r.Unfit) == 0 {
 		if e.flags&hasExtra != 0 {
 			delete(s.extra, at)
 			e.flags &^= hasExtra
@@ -77,6 +77,9 @@ func (s *Snapshot) putExtra(at row, r *Range) {
 	x := extra{busy: r.Busy, refused: maps.Clone(r.Refused), hasRequest: r.Wanted != nil, requestedLeader: none}
 	for _, id := range r.Wanted {
 		x.requested = append(x.requested, s.slotOf(id))
+	}
+	for _, id := range r.Unfit {
+		x.unfit = append(x.unfit, s.slotOf(id))
 	}
 	slices.Sort(x.requested)
 	x.requested = slices.Compact(x.requested)
@@ -175,6 +178,9 @@ func (s *Snapshot) Range(id base.RangeID) (Range, bool) {
 		r.Busy, r.Refused, r.WantedLeader = x.busy, maps.Clone(x.refused), s.idOf(x.requestedLeader)
 		if x.hasRequest {
 			r.Wanted = s.ids(x.requested)
+		}
+		if len(x.unfit) > 0 {
+			r.Unfit = s.ids(x.unfit)
 		}
 	}
 	return r, true

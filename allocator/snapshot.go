@@ -134,6 +134,7 @@ type extra struct {
 	busy            string
 	refused         map[base.NodeID]string
 	requested       []slot
+	unfit           []slot
 	hasRequest      bool
 	requestedLeader slot
 }

@@ -83,15 +83,34 @@ type opsStore struct {
 }
 
 // Transfer implements ops.Store. It does nothing while the replica's node is unreachable, because clients would wait until the transfer times out.
-func (s opsStore) Transfer(id base.RangeID, to base.ReplicaID) {
+// The same holds for a copy of a shard that lags, unless its storage waits for it before the leader stops.
+func (s opsStore) Transfer(ctx context.Context, id base.RangeID, to base.ReplicaID, force bool) {
 	st, _ := s.State(id)
 	node := base.NodeID(desc.Replica(st.Descriptor, to).GetNodeId())
 	if slices.ContainsFunc(s.peers(), func(p transport.PeerStatus) bool { return p.Node == node && !p.Up }) {
 		return
 	}
-	if !s.shards.HandOver(id, to) {
+	switch {
+	case st.Descriptor.GetShard() == nil:
 		s.Store.Transfer(id, to)
+	case force:
+		s.shards.ForceHandOver(id, to)
+	case s.shards.PreparesHandOver(id) || !s.Lags(ctx, id, node):
+		s.shards.HandOver(id, to)
 	}
+}
+
+// Obstacle implements ops.Store.
+func (s opsStore) Obstacle(id base.RangeID, to base.NodeID) string { return s.shards.Obstacle(id, to) }
+
+// Lags implements ops.Store.
+func (s opsStore) Lags(ctx context.Context, id base.RangeID, to base.NodeID) bool {
+	st, _ := s.State(id)
+	if st.Descriptor.GetShard() == nil {
+		return false
+	}
+	lagging, _ := s.shards.Lagging(ctx, st.Descriptor) // without an answer, the hand-over fails with the reason
+	return slices.Contains(lagging, base.ReplicaID(desc.ReplicaOn(st.Descriptor, to).GetReplicaId()))
 }
 
 // nodeStore implements server.Store.
@@ -109,7 +128,9 @@ func (s nodeStore) LocalReplicas(ctx context.Context, only base.RangeID) ([]*clu
 			continue
 		}
 		lagging, err := s.m.shards.Lagging(ctx, r.Descriptor_)
+		obstacles := s.m.shards.Obstacles(r.Descriptor_)
 		for _, p := range r.Progress {
+			p.Unfit = obstacles[base.ReplicaID(p.ReplicaId)] != ""
 			p.Copying = p.ReplicaId != r.ReplicaId && (err != nil || slices.Contains(lagging, base.ReplicaID(p.ReplicaId)))
 		}
 	}

@@ -74,8 +74,8 @@ type Copy struct {
 	// Async is set if the leader acknowledges a write alone, after it has synced it and checked Leads again. Lead and Confirm still wait for a majority. A follower
 	// sets aside the records that a new leader lacks, and reports them in Status.SetAside.
 	Async bool
-	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside or Leader changes, and when a follower catches up or falls behind. It does
-	// not block.
+	// Notify makes Cairn read the copy's Status soon. Call it when Failure, SetAside, Obstacle, AtRisk or Leader
+	// changes, and when a follower catches up or falls behind. It does not block.
 	Notify func()
 }
 
@@ -153,6 +153,13 @@ type Status struct {
 	SetAside string
 	// Warnings describe what an operator should know about the copy, such as a guarantee that does not hold. cairn shard show prints them.
 	Warnings []string
+	// Obstacle is the reason why the copy could not take over now, or not follow a new leader, although it may have
+	// caught up: for example, its server would not start again. Cairn hands over only to a copy without an obstacle,
+	// and only if a majority has none. A failover ignores it. Repeat the text in Warnings. Optional.
+	Obstacle string
+	// AtRisk reports that one of Warnings is about harm that the next failover would do. Like an Obstacle it raises an
+	// alert, but it prevents nothing. Optional.
+	AtRisk bool
 	// Leader is the replica that leads according to this copy, or 0, and Term is its epoch. Only a database that elects its own leaders sets them.
 	Leader uint64
 	Term   Epoch

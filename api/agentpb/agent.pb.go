@@ -1307,6 +1307,8 @@ type CopyStatus struct {
 	Leader        uint64                 `protobuf:"varint,9,opt,name=leader,proto3" json:"leader,omitempty"`
 	Term          uint64                 `protobuf:"varint,10,opt,name=term,proto3" json:"term,omitempty"`
 	Warnings      []string               `protobuf:"bytes,11,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	Obstacle      string                 `protobuf:"bytes,12,opt,name=obstacle,proto3" json:"obstacle,omitempty"`
+	AtRisk        bool                   `protobuf:"varint,13,opt,name=at_risk,json=atRisk,proto3" json:"at_risk,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1416,6 +1418,20 @@ func (x *CopyStatus) GetWarnings() []string {
 		return x.Warnings
 	}
 	return nil
+}
+
+func (x *CopyStatus) GetObstacle() string {
+	if x != nil {
+		return x.Obstacle
+	}
+	return ""
+}
+
+func (x *CopyStatus) GetAtRisk() bool {
+	if x != nil {
+		return x.AtRisk
+	}
+	return false
 }
 
 type Follower struct {
@@ -2272,7 +2288,7 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\rStatusRequest\x12\x16\n" +
 	"\x06shards\x18\x01 \x03(\rR\x06shards\"D\n" +
 	"\x0eStatusResponse\x122\n" +
-	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\xd6\x02\n" +
+	"\x06copies\x18\x01 \x03(\v2\x1a.cairn.agent.v1.CopyStatusR\x06copies\"\x8b\x03\n" +
 	"\n" +
 	"CopyStatus\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12(\n" +
@@ -2287,7 +2303,9 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x06leader\x18\t \x01(\x04R\x06leader\x12\x12\n" +
 	"\x04term\x18\n" +
 	" \x01(\x04R\x04term\x12\x1a\n" +
-	"\bwarnings\x18\v \x03(\tR\bwarnings\"\x89\x01\n" +
+	"\bwarnings\x18\v \x03(\tR\bwarnings\x12\x1a\n" +
+	"\bobstacle\x18\f \x01(\tR\bobstacle\x12\x17\n" +
+	"\aat_risk\x18\r \x01(\bR\x06atRisk\"\x89\x01\n" +
 	"\bFollower\x12\x18\n" +
 	"\areplica\x18\x01 \x01(\x04R\areplica\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x12\x1d\n" +

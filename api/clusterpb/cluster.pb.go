@@ -1480,6 +1480,7 @@ type TransferRangeRequest struct {
 	RangeId       uint64                 `protobuf:"varint,1,opt,name=range_id,json=rangeId,proto3" json:"range_id,omitempty"`
 	ToNode        uint64                 `protobuf:"varint,2,opt,name=to_node,json=toNode,proto3" json:"to_node,omitempty"`
 	DryRun        bool                   `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	Force         bool                   `protobuf:"varint,4,opt,name=force,proto3" json:"force,omitempty"` // of a shard: ignore the obstacles that its copies report, and the successor's lag
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1531,6 +1532,13 @@ func (x *TransferRangeRequest) GetToNode() uint64 {
 func (x *TransferRangeRequest) GetDryRun() bool {
 	if x != nil {
 		return x.DryRun
+	}
+	return false
+}
+
+func (x *TransferRangeRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
 	}
 	return false
 }
@@ -4114,6 +4122,7 @@ type ReplicaEntry struct {
 	Applied       uint64                 `protobuf:"varint,5,opt,name=applied,proto3" json:"applied,omitempty"` // applied index, reported by the replica
 	Reachable     bool                   `protobuf:"varint,6,opt,name=reachable,proto3" json:"reachable,omitempty"`
 	Copying       bool                   `protobuf:"varint,7,opt,name=copying,proto3" json:"copying,omitempty"` // of a shard: its data is not complete here, according to the leader's storage
+	Unfit         bool                   `protobuf:"varint,8,opt,name=unfit,proto3" json:"unfit,omitempty"`     // of a shard: this copy could not take over now
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4193,6 +4202,13 @@ func (x *ReplicaEntry) GetReachable() bool {
 func (x *ReplicaEntry) GetCopying() bool {
 	if x != nil {
 		return x.Copying
+	}
+	return false
+}
+
+func (x *ReplicaEntry) GetUnfit() bool {
+	if x != nil {
+		return x.Unfit
 	}
 	return false
 }
@@ -4742,6 +4758,7 @@ type Progress struct {
 	State         string                 `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
 	Recent        bool                   `protobuf:"varint,4,opt,name=recent,proto3" json:"recent,omitempty"`   // the follower has responded recently
 	Copying       bool                   `protobuf:"varint,5,opt,name=copying,proto3" json:"copying,omitempty"` // see ReplicaEntry
+	Unfit         bool                   `protobuf:"varint,6,opt,name=unfit,proto3" json:"unfit,omitempty"`     // likewise
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4807,6 +4824,13 @@ func (x *Progress) GetRecent() bool {
 func (x *Progress) GetCopying() bool {
 	if x != nil {
 		return x.Copying
+	}
+	return false
+}
+
+func (x *Progress) GetUnfit() bool {
+	if x != nil {
+		return x.Unfit
 	}
 	return false
 }
@@ -5101,11 +5125,12 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\tfrom_node\x18\x02 \x01(\x04R\bfromNode\"r\n" +
 	"\x14ExplainRangeResponse\x12<\n" +
 	"\vexplanation\x18\x01 \x01(\v2\x1a.cairn.meta.v1.ExplanationR\vexplanation\x12\x1c\n" +
-	"\tscheduler\x18\x02 \x01(\x04R\tscheduler\"c\n" +
+	"\tscheduler\x18\x02 \x01(\x04R\tscheduler\"y\n" +
 	"\x14TransferRangeRequest\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x17\n" +
 	"\ato_node\x18\x02 \x01(\x04R\x06toNode\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"M\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x12\x14\n" +
+	"\x05force\x18\x04 \x01(\bR\x05force\"M\n" +
 	"\x15TransferRangeResponse\x12\x1b\n" +
 	"\tfrom_node\x18\x01 \x01(\x04R\bfromNode\x12\x17\n" +
 	"\ato_node\x18\x02 \x01(\x04R\x06toNode\"M\n" +
@@ -5308,7 +5333,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\n" +
 	"supporters\x18\x02 \x03(\x04R\n" +
 	"supporters\x12\x18\n" +
-	"\aresting\x18\x03 \x01(\bR\aresting\"\xd4\x01\n" +
+	"\aresting\x18\x03 \x01(\bR\aresting\"\xea\x01\n" +
 	"\fReplicaEntry\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x18\n" +
 	"\areplica\x18\x02 \x01(\x04R\areplica\x12.\n" +
@@ -5316,7 +5341,8 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x05match\x18\x04 \x01(\x04R\x05match\x12\x18\n" +
 	"\aapplied\x18\x05 \x01(\x04R\aapplied\x12\x1c\n" +
 	"\treachable\x18\x06 \x01(\bR\treachable\x12\x18\n" +
-	"\acopying\x18\a \x01(\bR\acopying\"\xd6\x01\n" +
+	"\acopying\x18\a \x01(\bR\acopying\x12\x14\n" +
+	"\x05unfit\x18\b \x01(\bR\x05unfit\"\xd6\x01\n" +
 	"\x11NodeStatusRequest\x12\x16\n" +
 	"\x06ranges\x18\x01 \x01(\bR\x06ranges\x12\x19\n" +
 	"\brange_id\x18\x02 \x01(\x04R\arangeId\x12;\n" +
@@ -5383,14 +5409,15 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	" \x03(\v2\x1a.cairn.cluster.v1.ProgressR\bprogress\x12\x1a\n" +
 	"\brevision\x18\v \x01(\x03R\brevision\x12-\n" +
 	"\x05lease\x18\f \x01(\v2\x17.cairn.cluster.v1.LeaseR\x05lease\x12\x12\n" +
-	"\x04rate\x18\r \x01(\x01R\x04rate\"\x87\x01\n" +
+	"\x04rate\x18\r \x01(\x01R\x04rate\"\x9d\x01\n" +
 	"\bProgress\x12\x1d\n" +
 	"\n" +
 	"replica_id\x18\x01 \x01(\x04R\treplicaId\x12\x14\n" +
 	"\x05match\x18\x02 \x01(\x04R\x05match\x12\x14\n" +
 	"\x05state\x18\x03 \x01(\tR\x05state\x12\x16\n" +
 	"\x06recent\x18\x04 \x01(\bR\x06recent\x12\x18\n" +
-	"\acopying\x18\x05 \x01(\bR\acopying\"\xca\x01\n" +
+	"\acopying\x18\x05 \x01(\bR\acopying\x12\x14\n" +
+	"\x05unfit\x18\x06 \x01(\bR\x05unfit\"\xca\x01\n" +
 	"\x05Route\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x124\n" +

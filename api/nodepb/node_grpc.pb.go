@@ -918,7 +918,8 @@ var Replicas_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
-	Shards_Fence_FullMethodName = "/cairn.node.v1.Shards/Fence"
+	Shards_Fence_FullMethodName           = "/cairn.node.v1.Shards/Fence"
+	Shards_ReportObstacles_FullMethodName = "/cairn.node.v1.Shards/ReportObstacles"
 )
 
 // ShardsClient is the client API for Shards service.
@@ -930,6 +931,9 @@ type ShardsClient interface {
 	// Fence makes the node's copy of a shard refuse all epochs below the given one, durably, and returns what the copy holds. The leader of the shard's
 	// range calls it before it opens an epoch.
 	Fence(ctx context.Context, in *FenceRequest, opts ...grpc.CallOption) (*FenceResponse, error)
+	// ReportObstacles tells a node which copies on the caller could not take over now. The caller repeats it while that
+	// lasts. Nodes before version 0.3 do not implement it.
+	ReportObstacles(ctx context.Context, in *ReportObstaclesRequest, opts ...grpc.CallOption) (*ReportObstaclesResponse, error)
 }
 
 type shardsClient struct {
@@ -950,6 +954,16 @@ func (c *shardsClient) Fence(ctx context.Context, in *FenceRequest, opts ...grpc
 	return out, nil
 }
 
+func (c *shardsClient) ReportObstacles(ctx context.Context, in *ReportObstaclesRequest, opts ...grpc.CallOption) (*ReportObstaclesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportObstaclesResponse)
+	err := c.cc.Invoke(ctx, Shards_ReportObstacles_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ShardsServer is the server API for Shards service.
 // All implementations must embed UnimplementedShardsServer
 // for forward compatibility.
@@ -959,6 +973,9 @@ type ShardsServer interface {
 	// Fence makes the node's copy of a shard refuse all epochs below the given one, durably, and returns what the copy holds. The leader of the shard's
 	// range calls it before it opens an epoch.
 	Fence(context.Context, *FenceRequest) (*FenceResponse, error)
+	// ReportObstacles tells a node which copies on the caller could not take over now. The caller repeats it while that
+	// lasts. Nodes before version 0.3 do not implement it.
+	ReportObstacles(context.Context, *ReportObstaclesRequest) (*ReportObstaclesResponse, error)
 	mustEmbedUnimplementedShardsServer()
 }
 
@@ -971,6 +988,9 @@ type UnimplementedShardsServer struct{}
 
 func (UnimplementedShardsServer) Fence(context.Context, *FenceRequest) (*FenceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Fence not implemented")
+}
+func (UnimplementedShardsServer) ReportObstacles(context.Context, *ReportObstaclesRequest) (*ReportObstaclesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportObstacles not implemented")
 }
 func (UnimplementedShardsServer) mustEmbedUnimplementedShardsServer() {}
 func (UnimplementedShardsServer) testEmbeddedByValue()                {}
@@ -1011,6 +1031,24 @@ func _Shards_Fence_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Shards_ReportObstacles_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportObstaclesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ShardsServer).ReportObstacles(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Shards_ReportObstacles_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ShardsServer).ReportObstacles(ctx, req.(*ReportObstaclesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Shards_ServiceDesc is the grpc.ServiceDesc for Shards service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -1021,6 +1059,10 @@ var Shards_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Fence",
 			Handler:    _Shards_Fence_Handler,
+		},
+		{
+			MethodName: "ReportObstacles",
+			Handler:    _Shards_ReportObstacles_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -92,13 +92,17 @@ transfer it again later, to balance leaders or because of a leader preference (c
 	}
 	resolve, to, dry := s.adapt(c, e), c.Flags().String("to", "", "`NODE` of the new leader (required)"), dryRunFlag(c)
 	requireNodes(c, e, "to")
+	var force bool
+	if s == shardSubject {
+		c.Flags().BoolVar(&force, "force", false, "hand over although a copy reports an obstacle, or lags")
+	}
 	runWithClient(c, e, changeTimeout, func(ctx context.Context, cl clusterpb.ClusterClient, args []string, out printer) error {
 		r, rangeErr := resolve(ctx, cl, args)
 		n, nodeErr := out.nodes.parse(*to)
 		if err := joinUsageErrors(rangeErr, nodeErr); err != nil {
 			return err
 		}
-		req := &clusterpb.TransferRangeRequest{RangeId: r, ToNode: n, DryRun: *dry}
+		req := &clusterpb.TransferRangeRequest{RangeId: r, ToNode: n, DryRun: *dry, Force: force}
 		var resp *clusterpb.TransferRangeResponse
 		var err error
 		if s == shardSubject && !*dry {

@@ -77,6 +77,7 @@ func EncodeStatus(s shard.Status) *agentpb.CopyStatus {
 	return &agentpb.CopyStatus{
 		Shard: uint32(s.ID), Held: EncodeHeld(s.Held), Bytes: s.Bytes, Requests: s.Requests, CopyMicros: s.CopyTime.Microseconds(),
 		Failure: s.Failure, SetAside: s.SetAside, Warnings: s.Warnings, Leader: s.Leader, Term: uint64(s.Term),
+		Obstacle: s.Obstacle, AtRisk: s.AtRisk,
 		Followers: Each(s.Followers, func(f shard.Follower) *agentpb.Follower {
 			return &agentpb.Follower{
 				Replica: f.Replica, CaughtUp: f.CaughtUp, BytesLeft: f.BytesLeft, BytesUnapplied: f.BytesUnapplied,
@@ -90,6 +91,7 @@ func DecodeStatus(s *agentpb.CopyStatus) shard.Status {
 	return shard.Status{
 		ID: shard.ID(s.GetShard()), Held: DecodeHeld(s.GetHeld()), Bytes: s.GetBytes(), Requests: s.GetRequests(), CopyTime: time.Duration(s.GetCopyMicros()) * time.Microsecond,
 		Failure: s.GetFailure(), SetAside: s.GetSetAside(), Warnings: s.GetWarnings(), Leader: s.GetLeader(), Term: shard.Epoch(s.GetTerm()),
+		Obstacle: s.GetObstacle(), AtRisk: s.GetAtRisk(),
 		Followers: Each(s.GetFollowers(), func(f *agentpb.Follower) shard.Follower {
 			return shard.Follower{
 				Replica: f.GetReplica(), CaughtUp: f.GetCaughtUp(), BytesLeft: f.GetBytesLeft(),

@@ -42,6 +42,8 @@ type Observed struct {
 	Down []base.NodeID
 	// Lagging lists replicas that must not vote or lead yet, because of data outside the range: the copies of a shard.
 	Lagging []base.ReplicaID
+	// Obstacles has the reasons why replicas of a shard must not take over now. They may vote.
+	Obstacles map[base.ReplicaID]string
 	// Blocked is why the range's replicas and its leader cannot change now. Empty: they can.
 	Blocked string
 }
@@ -229,6 +231,8 @@ func (s *state) lead() (Step, bool) {
 		return Step{}, false
 	case !s.caughtUp(r):
 		return wait("%s should lead but has not caught up", node(r)), true
+	case s.o.Obstacles[id(r)] != "":
+		return wait("%s should lead but cannot take over: %s", node(r), s.o.Obstacles[id(r)]), true
 	}
 	return Step{Transfer: id(r), Reason: fmt.Sprintf("transfer leadership to %s", node(r))}, true
 }
@@ -255,7 +259,7 @@ func (s *state) leaving() *metapb.Replica {
 
 // moveLeader transfers leadership to the remaining voter with the longest log.
 func (s *state) moveLeader(reason string) Step {
-	var best *metapb.Replica
+	var best, unfit *metapb.Replica
 	rank := func(r *metapb.Replica) uint64 { // no log is longer than 1<<62, so wanted voters come first
 		switch {
 		case node(r) == s.g.Leader:
@@ -267,9 +271,16 @@ func (s *state) moveLeader(reason string) Step {
 	}
 	for _, r := range s.d.Replicas {
 		inNew, _ := desc.Votes(r.Role)
-		if inNew && id(r) != s.o.Leader && s.caughtUp(r) && (best == nil || rank(r) > rank(best)) {
+		switch {
+		case !inNew || id(r) == s.o.Leader || !s.caughtUp(r):
+		case s.o.Obstacles[id(r)] != "":
+			unfit = r
+		case best == nil || rank(r) > rank(best):
 			best = r
 		}
+	}
+	if best == nil && unfit != nil {
+		return wait("%s, but %s cannot take over: %s", reason, node(unfit), s.o.Obstacles[id(unfit)])
 	}
 	if best == nil {
 		return wait("%s, but no other voter is up to date", reason)
@@ -329,6 +340,17 @@ func LaggingNodes(d *metapb.RangeDescriptor, o Observed) (nodes []base.NodeID) {
 	s := state{d: d, o: o}
 	for _, r := range d.GetReplicas() {
 		if !s.caughtUp(r) && id(r) != o.Leader {
+			nodes = append(nodes, node(r))
+		}
+	}
+	slices.Sort(nodes)
+	return nodes
+}
+
+// UnfitNodes returns the nodes, ascending, whose replica has an obstacle to taking over.
+func UnfitNodes(d *metapb.RangeDescriptor, o Observed) (nodes []base.NodeID) {
+	for _, r := range d.GetReplicas() {
+		if o.Obstacles[id(r)] != "" {
 			nodes = append(nodes, node(r))
 		}
 	}

@@ -27,6 +27,7 @@ type rangeInfo struct {
 	bytes    int64
 	load     float64
 	behind   []base.NodeID
+	unfit    []base.NodeID
 	busy     string
 	copyTime time.Duration
 
@@ -126,6 +127,7 @@ func (s *Scheduler) updatePlanner(id base.RangeID) {
 	out := allocator.Range{
 		ID: id, Keyspace: base.KeyspaceID(r.desc.KeyspaceId), Generation: base.Generation(r.desc.Generation),
 		Leader: r.leader, Bytes: r.bytes, Load: r.load, Behind: r.behind, Busy: s.busy(id, r), CopyTime: r.copyTime,
+		Unfit:   r.unfit,
 		Refused: s.refusals[id].reasons, Converted: r.desc.Conversion == metapb.Conversion_CONVERSION_FINISHED,
 	}
 	for _, rep := range r.desc.Replicas {
@@ -364,7 +366,7 @@ func (s *Scheduler) updateRange(by base.NodeID, m *rangepb.RangeReport) {
 		s.holdShardLoad(id, m.RequestsPerSecond-r.reportedLoad)
 	}
 	r.bytes, r.reportedLoad, r.behind, r.busy = int64(m.Bytes), m.RequestsPerSecond, ids(m.Behind), m.Busy
-	r.copyTime = time.Duration(m.CopyMicros) * time.Microsecond
+	r.copyTime, r.unfit = time.Duration(m.CopyMicros)*time.Microsecond, ids(m.Unfit)
 	if m.Descriptor_.Generation > r.desc.Generation && len(m.Descriptor_.Replicas) > 0 { // reports usually carry only the generation
 		r.desc = proto.CloneOf(m.Descriptor_)
 	}

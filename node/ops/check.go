@@ -120,9 +120,14 @@ func (c *cluster) checkDrain(op *metapb.Operation) error {
 			case p.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER && p.Role != metapb.ReplicaRole_REPLICA_ROLE_INCOMING:
 			case slices.Contains(op.Nodes, p.NodeId):
 				here = true
-			case c.mayLead(p.NodeId):
+			case c.mayLead(p.NodeId) && !r.isUnfitSuccessor(p.NodeId, op.Nodes):
 				elsewhere = true
 			}
+		}
+		if here && !elsewhere && len(r.unfit) > 0 {
+			return refuse(fmt.Sprintf("no other copy of %s/%d could take over",
+				r.Shard.GetGroup(), desc.ShardNumber(r.RangeDescriptor)),
+				"correct the problems that cairn status names")
 		}
 		if here && !elsewhere {
 			return refuse(fmt.Sprintf("%s of %s would have no leader, because no other voter is on a node that may lead", base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId))),
@@ -130,6 +135,11 @@ func (c *cluster) checkDrain(op *metapb.Operation) error {
 		}
 	}
 	return nil
+}
+
+// isUnfitSuccessor reports whether the range's leader is among the drained nodes, and a node could not take over.
+func (r *rangeState) isUnfitSuccessor(node uint64, drained []uint64) bool {
+	return slices.Contains(drained, r.leader) && slices.Contains(r.unfit, base.NodeID(node))
 }
 
 // mayLead reports whether a node can take leadership.

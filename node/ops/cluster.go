@@ -2,6 +2,7 @@ package ops
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
@@ -75,13 +76,46 @@ func (c remoteCluster) Explain(ctx context.Context, d *metapb.RangeDescriptor, f
 type Store interface {
 	State(base.RangeID) (raftgroup.StateChange, bool)
 	Has(base.RangeID) bool
-	Transfer(id base.RangeID, to base.ReplicaID)
+	// Transfer starts a transfer, unless clients would have to wait for the target. force overrides that for a shard.
+	Transfer(ctx context.Context, id base.RangeID, to base.ReplicaID, force bool)
+	// Obstacle returns why a node's copy of a shard that this node leads must not take over now, or "".
+	Obstacle(id base.RangeID, to base.NodeID) string
+	// Lags reports whether such a copy is known not to have caught up.
+	Lags(ctx context.Context, id base.RangeID, to base.NodeID) bool
 	Now() base.Instant
+}
+
+// CheckSuccessor is the dry run of Transfer. It refuses a copy of a shard that could not take over, or stays behind.
+func (m *Manager) CheckSuccessor(ctx context.Context, id base.RangeID, to base.NodeID) error {
+	if err := m.checkObstacle(id, to); err != nil {
+		return err
+	}
+	for deadline := time.Now().Add(catchUpPatience); m.cfg.Store.Lags(ctx, id, to); {
+		if time.Now().After(deadline) {
+			return refuse(fmt.Sprintf("the copy on %s has not caught up", to),
+				"see the reason with cairn shard show "+id.String())
+		}
+		select {
+		case <-time.After(catchUpPoll):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+func (m *Manager) checkObstacle(id base.RangeID, to base.NodeID) error {
+	if why := m.cfg.Store.Obstacle(id, to); why != "" {
+		return refuse(fmt.Sprintf("%s cannot take over: %s", to, why),
+			"correct that, choose another node, or risk an outage with --force")
+	}
+	return nil
 }
 
 // Transfer transfers the leadership of a range that this node leads to another voter, and returns when that one leads. Raft may drop a transfer, so it repeats the
 // request until the target leads, a third node leads, or ctx ends.
-func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID) error {
+// Without force, it refuses a copy of a shard that could not take over.
+func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID, force bool) error {
 	tick := time.NewTicker(transferPoll)
 	defer tick.Stop()
 	for {
@@ -97,7 +131,10 @@ func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID)
 			return status.Errorf(codes.Aborted, "the leader of %s is now %s: try again", id, st.LeaderNode)
 		}
 		if i := slices.IndexFunc(st.Descriptor.GetReplicas(), func(r *metapb.Replica) bool { return base.NodeID(r.NodeId) == to }); i >= 0 && st.LeaderNode != to {
-			m.cfg.Store.Transfer(id, base.ReplicaID(st.Descriptor.Replicas[i].ReplicaId))
+			if err := m.checkObstacle(id, to); err != nil && !force {
+				return err
+			}
+			m.cfg.Store.Transfer(ctx, id, base.ReplicaID(st.Descriptor.Replicas[i].ReplicaId), force)
 		}
 		select {
 		case <-tick.C:

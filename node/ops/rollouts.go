@@ -233,6 +233,9 @@ func (s *rolloutSurvey) Unsafe(nodes []uint64, stop bool) string {
 	c.ranges = slices.DeleteFunc(slices.Clone(c.ranges), func(r rangeState) bool {
 		return !stop && len(change.Voters(r.RangeDescriptor)) < 3 || !slices.ContainsFunc(r.Replicas, func(p *metapb.Replica) bool { return slices.Contains(nodes, p.NodeId) })
 	})
+	for i := 0; i < len(c.ranges) && !stop; i++ {
+		c.ranges[i].unfit = nil // a leader hands over for new settings only if its successor is fit
+	}
 	for _, f := range allocator.SafeToStop(c.snapshot(), ids(nodes)) {
 		if f.Quorum {
 			return formatFinding(f) + c.absent(nodes, f.Range)
@@ -250,6 +253,8 @@ func (c *cluster) absent(stopped []uint64, id base.RangeID) (text string) {
 			text += fmt.Sprintf("; %s is down", n)
 		case slices.Contains(r.behind, n):
 			text += fmt.Sprintf("; %s is behind", n)
+		case slices.Contains(r.unfit, n):
+			text += fmt.Sprintf("; %s cannot take over", n)
 		case slices.Contains(stopped, uint64(n)) && (slices.Contains(c.held, uint64(n)) || !c.mayLead(uint64(n))):
 			text += fmt.Sprintf("; %s is reserved or drained", n)
 		}

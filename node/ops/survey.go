@@ -36,6 +36,7 @@ type rangeState struct {
 	rate   float64
 	bytes  int64
 	behind []base.NodeID
+	unfit  []base.NodeID // copies of a shard that could not take over
 }
 
 // survey collects the state of the cluster. Healthy voters seem to be behind for a moment while a shard is handed over or a range moves, and in a large cluster
@@ -146,7 +147,9 @@ func (c *cluster) addStatus(st *clusterpb.StatusResponse, sizes map[uint64]int64
 		r.leader, r.rate = e.GetLeaderNode(), e.GetRate()
 		var top uint64
 		for _, p := range e.GetReplicas() {
-			top = max(top, p.Match)
+			if top = max(top, p.Match); p.Unfit {
+				r.unfit = append(r.unfit, base.NodeID(p.Node))
+			}
 		}
 		for _, p := range r.Replicas {
 			if c.behind(p.NodeId, e, top) {
@@ -191,7 +194,7 @@ func (c *cluster) snapshot() *allocator.Snapshot {
 
 func (r *rangeState) forPlanner() allocator.Range {
 	out := allocator.Range{ID: base.RangeID(r.RangeId), Keyspace: base.KeyspaceID(r.KeyspaceId), Generation: base.Generation(r.Generation),
-		Leader: base.NodeID(r.leader), Bytes: r.bytes, Load: r.rate, Behind: r.behind}
+		Leader: base.NodeID(r.leader), Bytes: r.bytes, Load: r.rate, Behind: r.behind, Unfit: r.unfit}
 	for _, p := range r.Replicas {
 		out.Replicas = append(out.Replicas, allocator.Replica{Node: base.NodeID(p.NodeId), Role: allocator.Role(max(p.Role, 1) - 1)})
 	}

@@ -241,7 +241,11 @@ func (s localStore) State(id base.RangeID) (raftgroup.StateChange, bool) {
 
 func (localStore) Has(base.RangeID) bool { return true }
 
-func (localStore) Transfer(base.RangeID, base.ReplicaID) {}
+func (localStore) Lags(context.Context, base.RangeID, base.NodeID) bool { return false }
+
+func (localStore) Obstacle(base.RangeID, base.NodeID) string { return "" }
+
+func (localStore) Transfer(context.Context, base.RangeID, base.ReplicaID, bool) {}
 
 func (s localStore) Now() base.Instant { return base.Instant(s.w.unixMicros() * 1000) }
 

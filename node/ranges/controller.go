@@ -49,6 +49,8 @@ type Shards interface {
 	MayChange(ctx context.Context, st *raftgroup.Status) (lagging []base.ReplicaID, wait string)
 	// HandOver starts a planned change of the leader. It returns at once, and false if the range does not stand for a shard.
 	HandOver(base.RangeID, base.ReplicaID) bool
+	// Obstacles returns why replicas of a shard that this node leads must not take over now.
+	Obstacles(*metapb.RangeDescriptor) map[base.ReplicaID]string
 	// Bytes returns the size of the local copy.
 	Bytes(base.RangeID) int64
 	// Sending returns the progress of the copy that a learner receives.

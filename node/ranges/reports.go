@@ -41,6 +41,7 @@ type ledRange struct {
 	copyTime   time.Duration
 	rate       float64
 	behind     []base.NodeID
+	unfit      []base.NodeID
 	busy       string
 }
 
@@ -115,12 +116,13 @@ func (r *Reports) CopyTime(id base.RangeID, d time.Duration) {
 	}
 }
 
-// Replicas records which nodes have a replica that lags behind the leader, and why nothing should be decided for the range now.
-func (r *Reports) Replicas(id base.RangeID, behind []base.NodeID, busy string) {
+// Replicas records which nodes have a replica that lags behind the leader or could not take over, and why nothing
+// should be decided for the range now.
+func (r *Reports) Replicas(id base.RangeID, behind, unfit []base.NodeID, busy string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if l, ok := r.led[id]; ok && (!slices.Equal(l.behind, behind) || l.busy != busy) {
-		l.behind, l.busy = behind, busy
+	if l, ok := r.led[id]; ok && (!slices.Equal(l.behind, behind) || !slices.Equal(l.unfit, unfit) || l.busy != busy) {
+		l.behind, l.unfit, l.busy = behind, unfit, busy
 		r.record(id, l)
 	}
 }
@@ -287,6 +289,9 @@ func (l *ledRange) report(id base.RangeID, d *metapb.RangeDescriptor) *rangepb.R
 	out := &rangepb.RangeReport{Descriptor_: d, Bytes: uint64(max(0, l.bytes)), RequestsPerSecond: l.rate, Busy: l.busy, CopyMicros: l.copyTime.Microseconds()}
 	for _, n := range l.behind {
 		out.Behind = append(out.Behind, uint64(n))
+	}
+	for _, n := range l.unfit {
+		out.Unfit = append(out.Unfit, uint64(n))
 	}
 	return out
 }

@@ -170,7 +170,7 @@ func TestReportableChanges(t *testing.T) {
 		"woken":           func() { r.OnReplicaChanged(raftgroup.StateChange{Range: 7, Role: raftgroup.Leader, Woken: true}) },
 		"unchanged": func() {
 			r.OnReplicaChanged(stateChange(7, base.FirstFreeID, 1, raftgroup.Leader))
-			r.Replicas(7, nil, "")
+			r.Replicas(7, nil, nil, "")
 		},
 	} {
 		a.received = 0
@@ -179,7 +179,7 @@ func TestReportableChanges(t *testing.T) {
 			t.Errorf("%s: got %d reports, want 0", change, a.received)
 		}
 	}
-	r.Replicas(7, []base.NodeID{3}, "a merge")
+	r.Replicas(7, []base.NodeID{3}, nil, "a merge")
 	a.update(r)
 	want := &rangepb.RangeReport{
 		Descriptor_: &metapb.RangeDescriptor{RangeId: 7, KeyspaceId: uint64(base.FirstFreeID), Generation: 1},

@@ -143,8 +143,9 @@ func (c *Controller) visitLed(ctx context.Context, id base.RangeID, s *state, to
 	seen := c.observe(ctx, &st)
 	stepsDone, busy, err := c.step(ctx, s, &st, seen) // first, because it needs no other range
 	lagging := change.LaggingNodes(st.Descriptor, seen)
-	c.setLagging(id, len(lagging) > 0)
-	c.reports.Replicas(id, lagging, busy)
+	unfit := change.UnfitNodes(st.Descriptor, seen)
+	c.setLagging(id, len(lagging)+len(unfit) > 0) // an obstacle may expire without an event
+	c.reports.Replicas(id, lagging, unfit, busy)
 	d := st.Descriptor
 	if !stepsDone {
 		if v := c.store.View(id); v != nil && v.Descriptor.Generation > d.Generation {
@@ -172,6 +173,7 @@ func (c *Controller) observe(ctx context.Context, st *raftgroup.Status) change.O
 	seen := change.Observe(st, c.unreachable())
 	if base.KeyspaceID(st.Descriptor.KeyspaceId).Managed() {
 		seen.Lagging, seen.Blocked = c.shards.MayChange(ctx, st)
+		seen.Obstacles = c.shards.Obstacles(st.Descriptor)
 	}
 	return seen
 }

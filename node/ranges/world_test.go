@@ -153,6 +153,8 @@ type noShards struct{}
 func (noShards) MayChange(context.Context, *raftgroup.Status) ([]base.ReplicaID, string) {
 	return nil, ""
 }
+func (noShards) Obstacles(*metapb.RangeDescriptor) map[base.ReplicaID]string { return nil }
+
 func (noShards) HandOver(base.RangeID, base.ReplicaID) bool           { return false }
 func (noShards) Sending(*metapb.RangeDescriptor) (sent, total uint64) { return 0, 0 }
 func (noShards) Bytes(base.RangeID) int64                             { return 0 }

@@ -112,7 +112,7 @@ func (s *maintenanceService) MoveLeader(ctx context.Context, req *pb.MoveLeaderR
 	}
 	var err error
 	if to != own {
-		err = m.Transfer(ctx, id, to)
+		err = m.Transfer(ctx, id, to, false)
 	}
 	return &pb.MoveLeaderResponse{Header: s.services.header(ctx, ks)}, err
 }

@@ -91,6 +91,7 @@ type Group struct {
 	Group                   string
 	Attached                bool
 	Copies, Leaders, Failed int
+	AtRisk                  int
 	Bytes                   uint64
 	Rate                    float64
 }

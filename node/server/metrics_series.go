@@ -60,6 +60,9 @@ func (s *sink) shardGroups(m *Member) {
 		s.gauge("cairn_shard_group_copies", "Copies of the group's shards on this node.", float64(g.Copies), "group", g.Group)
 		s.gauge("cairn_shard_group_leaders", "Of these copies, those that serve clients.", float64(g.Leaders), "group", g.Group)
 		s.gauge("cairn_shard_group_failed_copies", "Of these copies, those for which the storage reports a failure.", float64(g.Failed), "group", g.Group)
+		s.gauge("cairn_shard_group_at_risk_copies",
+			"Of these copies, those with a fault that the next failover would expose.",
+			float64(g.AtRisk), "group", g.Group)
 		s.gauge("cairn_shard_group_bytes", "Size of these copies.", float64(g.Bytes), "group", g.Group)
 		s.gauge("cairn_shard_group_requests_per_second", "Request rate of these copies, averaged over seconds.", g.Rate, "group", g.Group)
 	}

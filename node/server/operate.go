@@ -131,10 +131,12 @@ func (s *clusterService) TransferRange(ctx context.Context, req *clusterpb.Trans
 	w := s.services.node().Router.Where(ks, d.Start)
 	resp := &clusterpb.TransferRangeResponse{FromNode: uint64(w.Leader), ToNode: req.ToNode}
 	switch {
-	case w.Leader == own && (req.DryRun || own == base.NodeID(req.ToNode)):
+	case w.Leader == own && (own == base.NodeID(req.ToNode) || req.DryRun && req.Force):
 		return resp, nil
+	case w.Leader == own && req.DryRun:
+		return resp, m.CheckSuccessor(ctx, base.RangeID(req.RangeId), base.NodeID(req.ToNode))
 	case w.Leader == own:
-		return resp, m.Transfer(ctx, base.RangeID(req.RangeId), base.NodeID(req.ToNode))
+		return resp, m.Transfer(ctx, base.RangeID(req.RangeId), base.NodeID(req.ToNode), req.Force)
 	}
 	err = s.forward(ctx, ks, d.Start, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		resp, err = cl.TransferRange(ctx, req)

@@ -67,7 +67,12 @@ func (o *opsNode) State(base.RangeID) (raftgroup.StateChange, bool) {
 }
 func (o *opsNode) Has(base.RangeID) bool { return true }
 func (o *opsNode) Now() base.Instant     { return 1 }
-func (o *opsNode) Transfer(_ base.RangeID, to base.ReplicaID) {
+
+func (o *opsNode) Obstacle(base.RangeID, base.NodeID) string { return "" }
+
+func (o *opsNode) Lags(context.Context, base.RangeID, base.NodeID) bool { return false }
+
+func (o *opsNode) Transfer(_ context.Context, _ base.RangeID, to base.ReplicaID, _ bool) {
 	o.leader = base.NodeID(to - 10) // as in descriptor
 	o.transfers = append(o.transfers, o.leader)
 }

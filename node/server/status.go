@@ -198,6 +198,9 @@ func mergeRange(replicas []*clusterpb.ReplicaStatus) *clusterpb.RangeEntry {
 			entry.Applied, entry.Reachable = own.Applied, true
 		}
 		entry.Copying = slices.ContainsFunc(leader.GetProgress(), func(p *clusterpb.Progress) bool { return p.ReplicaId == d.ReplicaId && p.Copying })
+		entry.Unfit = slices.ContainsFunc(leader.GetProgress(), func(p *clusterpb.Progress) bool {
+			return p.ReplicaId == d.ReplicaId && p.Unfit
+		})
 		e.Replicas = append(e.Replicas, entry)
 	}
 	return e

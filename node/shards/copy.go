@@ -41,6 +41,7 @@ type localCopy struct {
 	paused   *bool        // what the storage was told; nil: nothing yet
 	failures failures
 	handOver handOver
+	reported map[base.ReplicaID]obstacle // by the other copies
 
 	// The current step.
 	role     role

@@ -8,6 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/leadership"
@@ -19,6 +20,7 @@ import (
 type handOver struct {
 	to      base.ReplicaID
 	until   time.Time // when the request expires
+	forced  bool      // obstacles do not end it
 	release func()    // of its slot in Shards.handOvers; idempotent
 	refusal string    // of the last PrepareYield; used only by the copy's steps
 }
@@ -34,6 +36,26 @@ func (h *handOver) successor() base.ReplicaID {
 // HandOver transfers the leadership of a shard to another replica: the leader stops when the other copy holds everything. It returns at once, and false if the
 // range does not stand for a shard. The leader continues if the hand-over does not succeed in time.
 func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
+	return s.requestHandOver(id, to, false)
+}
+
+// ForceHandOver is like HandOver, but ignores obstacles. The storage can still refuse.
+func (s *Shards) ForceHandOver(id base.RangeID, to base.ReplicaID) { s.requestHandOver(id, to, true) }
+
+// PreparesHandOver reports whether the storage of a shard gets a call before its leader stops for a hand-over.
+func (s *Shards) PreparesHandOver(id base.RangeID) bool {
+	c := s.copy(id)
+	if c == nil || c.group == nil {
+		return false
+	}
+	if a, ok := c.group.Storage.(*agent); ok {
+		return !a.lacks(agentwire.FeatureSupervise)
+	}
+	_, ok := c.group.Storage.(shard.Supervisor)
+	return ok
+}
+
+func (s *Shards) requestHandOver(id base.RangeID, to base.ReplicaID, forced bool) bool {
 	c := s.copy(id)
 	if c == nil {
 		return false
@@ -42,7 +64,7 @@ func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
 	st, _ := s.store.State(id)
 	start := st.Role == raftgroup.Leader && c.handOver.successor() == 0
 	if start {
-		c.handOver.to, c.handOver.until = to, time.Now().Add(handOverTimeout)
+		c.handOver.to, c.handOver.until, c.handOver.forced = to, time.Now().Add(handOverTimeout), forced
 	}
 	c.mu.Unlock()
 	if start {
@@ -54,7 +76,8 @@ func (s *Shards) HandOver(id base.RangeID, to base.ReplicaID) bool {
 // yield stops a copy for its successor.
 func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, step leadership.Step) error {
 	epoch, to := shard.Epoch(f.Descriptor.ShardLeader.Epoch), s.member(c, desc.Replica(f.Descriptor, step.To))
-	if !s.prepareYield(ctx, c, epoch, to) {
+	// An obstacle may also appear during the preparation, which can take a minute.
+	if s.refuseUnfit(c, f, step.To) || !s.prepareYield(ctx, c, epoch, to) || s.refuseUnfit(c, f, step.To) {
 		return nil
 	}
 	s.store.KeepAwake(c.id) // before clients have to wait for it
@@ -79,6 +102,19 @@ func (s *Shards) yield(ctx context.Context, c *localCopy, f leadership.Facts, st
 		c.core.OnYielded(step.Epoch, new(positionOf(at)))
 	})
 	return nil
+}
+
+// refuseUnfit ends the request for a hand-over if the successor could not take over, and reports whether it did.
+func (s *Shards) refuseUnfit(c *localCopy, f leadership.Facts, to base.ReplicaID) bool {
+	if s.Obstacles(f.Descriptor)[to] == "" {
+		return false
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.handOver.forced {
+		c.handOver.to = 0
+	}
+	return !c.handOver.forced
 }
 
 // prepareYield lets the storage do the slow part of a hand-over. That time does not count against the request. If the storage refuses, the request ends after a
@@ -159,8 +195,9 @@ func (s *Shards) handOver(ctx context.Context, copies func() []*localCopy) {
 	}
 }
 
-// startHandOver hands a shard over to any voter whose copy has caught up, and reports whether a hand-over is in progress. The choice spreads the shards of a
-// node over the others. narrow, unless it is nil, selects among those voters; it also gets the number of all other voters.
+// startHandOver hands a shard over to any voter whose copy has caught up and has no obstacle, and reports whether a
+// hand-over is in progress. The choice spreads the shards of a node over the others. narrow, unless it is nil, selects
+// among those voters; it also gets the number of all other voters.
 func (s *Shards) startHandOver(ctx context.Context, c *localCopy, narrow func(able []*metapb.Replica, others int) []*metapb.Replica) bool {
 	st, _ := s.store.State(c.id)
 	if st.Role != raftgroup.Leader {
@@ -181,13 +218,14 @@ func (s *Shards) startHandOver(ctx context.Context, c *localCopy, narrow func(ab
 		return false
 	}
 	var able []*metapb.Replica
-	others := 0
+	others, obstacles := 0, s.Obstacles(view.Descriptor)
 	for _, r := range view.Descriptor.Replicas {
 		id := base.ReplicaID(r.ReplicaId)
 		if inNew, _ := desc.Votes(r.Role); !inNew || id == st.Replica {
 			continue
 		}
-		if others++; s.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) {
+		if others++; s.store.SupportedBy(base.NodeID(r.NodeId)) && !slices.Contains(lagging, id) &&
+			obstacles[id] == "" {
 			able = append(able, r)
 		}
 	}

@@ -112,6 +112,7 @@ type GroupCounts struct {
 	Group                   string
 	Attached                bool // the storage is in this process, or its agent is connected
 	Copies, Leaders, Failed int
+	AtRisk                  int // copies with an obstacle, or with a risk for the next failover
 	Bytes                   uint64
 	Rate                    float64 // requests per second
 }
@@ -131,8 +132,12 @@ func (s *Shards) Counts() (out []GroupCounts) {
 			if st.Serves && n.Attached {
 				n.Leaders++
 			}
-			if s.latestStatus(c.id).Failure != "" {
+			latest := s.latestStatus(c.id)
+			if latest.Failure != "" {
 				n.Failed++
+			}
+			if latest.AtRisk || latest.Obstacle != "" {
+				n.AtRisk++
 			}
 		}
 		out = append(out, n)

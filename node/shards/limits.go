@@ -32,6 +32,10 @@ const (
 	transferRetry = 500 * time.Millisecond
 	// handOverTimeout limits a planned hand-over. After that the leader continues.
 	handOverTimeout = 5 * time.Second
+	// A node repeats the obstacles of its copies every obstacleInterval, and the others forget one after obstacleLasts.
+	// So an obstacle outlasts a few lost reports, and ends even if the report of its end is lost.
+	obstacleInterval = 2 * time.Second
+	obstacleLasts    = 4 * obstacleInterval
 	// prepareTimeout limits PrepareYield, which may write a large buffer pool to disk.
 	prepareTimeout = time.Minute
 	// coresPerHandOver limits the copies of a node that have stopped for a hand-over. Each takes some 10 ms of CPU time on the nodes of the shard, so that more at

@@ -224,6 +224,9 @@ func (s *Shards) onStatus(c *localCopy, st shard.Status, asked time.Time) {
 	if st.SetAside != "" && st.SetAside != old.SetAside {
 		s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_POSSIBLE_LOSS, Message: "set aside: " + st.SetAside})
 	}
+	if st.Obstacle != old.Obstacle {
+		s.onObstacle(c)
+	}
 	if st.Leader != old.Leader || st.Term != old.Term {
 		s.wake(c)
 	}

@@ -6,6 +6,7 @@
 //	steps.go     follow, lead, propose
 //	fence.go     both sides of Fence
 //	handover.go  planned changes of the leader
+//	obstacles.go which copies could not take over
 //	claim.go     which range owns the data of a shard, and its deletion
 //	monitor.go   reads the status of a storage, and paces its copying
 //	status.go    answers for node/ranges and node/placement
@@ -104,6 +105,9 @@ type Shards struct {
 	running bool
 	copies  map[base.RangeID]*localCopy
 	owners  map[name]*localCopy // the copies that have data in a storage (see claim)
+
+	obstructed      map[*localCopy]bool // copies whose obstacle, or its end, has to be reported; guarded by mu
+	obstacleChanged chan struct{}       // capacity 1
 }
 
 // name identifies a shard for its storage and for users.
@@ -134,6 +138,7 @@ func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards
 		cfg: cfg, store: s, router: rt, nodes: n, ctx: ctx, cancel: cancel, monitors: make(map[*Group]*monitor),
 		handOvers: semaphore.NewWeighted(int64(idleHandOvers * max(1, runtime.GOMAXPROCS(0)/coresPerHandOver))),
 		copies:    make(map[base.RangeID]*localCopy), owners: make(map[name]*localCopy),
+		obstructed: make(map[*localCopy]bool), obstacleChanged: make(chan struct{}, 1),
 	}
 	for i := range cfg.Groups {
 		sh.monitors[&cfg.Groups[i]] = newMonitor(sh, &cfg.Groups[i])
@@ -158,6 +163,7 @@ func (s *Shards) Start() {
 		c.mu.Unlock()
 		s.wake(c)
 	}
+	s.wg.Go(s.reportObstacles)
 	for i := range s.cfg.Groups {
 		s.wg.Go(s.monitors[&s.cfg.Groups[i]].run)
 		if a, ok := s.cfg.Groups[i].Storage.(*agent); ok {

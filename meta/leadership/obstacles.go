@@ -1,0 +1,40 @@
+package leadership
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+// Obstacles returns, by replica, why the leader f.Replica must not hand over to that replica. reported has the
+// obstacles that the copies have reported (see shard.Status.Obstacle), including the leader's own.
+//
+// A successor serves only when a majority follows it. So if the copies that are up and have no obstacle are not a
+// majority, no replica may take over.
+func Obstacles(f Facts, reported map[base.ReplicaID]string) map[base.ReplicaID]string {
+	d := f.Descriptor
+	first := slices.IndexFunc(d.Replicas, func(r *metapb.Replica) bool {
+		return votes(r) && reported[base.ReplicaID(r.ReplicaId)] != ""
+	})
+	out := maps.Clone(reported)
+	delete(out, f.Replica)
+	canFollow := func(n base.NodeID) bool {
+		id := base.ReplicaID(desc.ReplicaOn(d, n).GetReplicaId())
+		return reported[id] == "" && !slices.Contains(f.Down, id)
+	}
+	if first < 0 || desc.HasQuorum(d, canFollow) {
+		return out
+	}
+	example := d.Replicas[first]
+	for _, r := range d.Replicas {
+		if id := base.ReplicaID(r.ReplicaId); id != f.Replica && out[id] == "" {
+			out[id] = fmt.Sprintf("no majority of the copies could follow it; on %s: %s",
+				base.NodeID(example.NodeId), reported[base.ReplicaID(example.ReplicaId)])
+		}
+	}
+	return out
+}
