@@ -102,7 +102,10 @@ func (in *instance) adoptPrimary(ctx context.Context, c shard.Copy) (*pgx.Conn, 
 		return nil, fmt.Errorf("adopt: the server in %s is a standby", in.server.data)
 	}
 	in.log.Info("adopting the primary; waiting for its standbys", "path", in.server.data)
-	if _, err := in.writeHBA(f.HBAFile); err != nil {
+	in.files.Lock()
+	_, err = in.writeHBA(f.HBAFile)
+	in.files.Unlock()
+	if err != nil {
 		return nil, err
 	}
 	in.server.signal(syscall.SIGHUP)

@@ -24,6 +24,12 @@
 //	health.go     tell a server that hangs from one that is busy or locked
 //	standby.go    keep a standby streaming
 //	rebuild.go    initdb, clone, rewind
+//	backoff.go    pauses between clones and restarts
+//	tablespace.go tablespaces in clones and drops; tablespace_check.go refuses a new one
+//	takeover.go   could this copy take over now?
+//	startable.go  would its server start again?
+//	password.go   check and change the agents' password
+//	pause.go      respect a paused replay
 //	slots.go      replication slots
 //	settings.go   the configuration files of a server
 //	document.go   settings from Cairn, and reading them back
@@ -43,6 +49,7 @@ import (
 	"net"
 	"os"
 	"os/user"
+	"path/filepath"
 	"slices"
 	"strconv"
 	"sync"
@@ -60,7 +67,7 @@ type Agent struct {
 	major     int    // version of the programs
 	module    string // empty: none
 	superuser string
-	password  string
+	password  string // at the start; see instance.password
 	diskBytes uint64 // size of the file system
 
 	applying        sync.Mutex
@@ -101,8 +108,7 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Agent, error) {
 		return nil, err
 	}
 	a.settings.Store(a.local.with(a.document))
-	_, err = writeFile(a.passfile(), passfileLine("*", "*", a.password))
-	return a, err
+	return a, os.RemoveAll(filepath.Join(cfg.Directory, "pgpass")) // agents before 0.3 kept the password there
 }
 
 // Check returns the error that Open would return for the programs, files and settings in cfg. It changes nothing.

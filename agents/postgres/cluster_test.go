@@ -95,6 +95,7 @@ type machine struct {
 	parameters    map[string]any
 	flags         []string  // of cairn start
 	cairn         *exec.Cmd // nil while it is down
+	mount         string    // a path at which only this machine sees its directory "volume"
 }
 
 // newCluster returns n machines that have not started.
@@ -322,6 +323,11 @@ func (m *machine) start() {
 		m.cairn.Args = append(m.cairn.Args, "--bootstrap-expect", fmt.Sprint(m.c.founders))
 	}
 	m.cairn.Args = append(m.cairn.Args, m.flags...)
+	if m.mount != "" {
+		const script = `mount --bind "$0" "$1"; shift; exec "$@"`
+		args := []string{"--mount", "sh", "-ec", script, m.ownDir("volume"), m.mount}
+		m.cairn = exec.Command("unshare", append(args, m.cairn.Args...)...)
+	}
 	m.cairn.Stderr, m.cairn.Env = log, append(os.Environ(), "PGPASSWORD=other", "PGTARGETSESSIONATTRS=read-write") // as in an operator's shell
 	m.c.must(m.cairn.Start())
 }

@@ -2,11 +2,6 @@ package postgres
 
 import (
 	"context"
-	"crypto/hmac"
-	"crypto/pbkdf2"
-	"crypto/rand"
-	"crypto/sha256"
-	"encoding/base64"
 	"errors"
 	"fmt"
 	"net"
@@ -17,7 +12,6 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 )
 
 // Connections
@@ -44,13 +38,12 @@ func (in *instance) connect(ctx context.Context, options ...string) (*pgx.Conn, 
 	if p.socketDir == "" {
 		return nil, errors.New("the server has no Unix socket yet")
 	}
-	extra := " " + sessionOptions + " " + strings.Join(options, " ")
-	conn, err := in.agent.login(ctx, fmt.Sprintf("host=%s port=%d user=%s application_name=%s%s",
-		quoteOption(p.socketDir), p.port, quoteOption(in.agent.superuser), applicationName, extra))
+	extra := " " + strings.Join(options, " ")
+	conn, err := in.agent.login(ctx, fmt.Sprintf("host=%s port=%d user=%s application_name=%s %s%s",
+		quoteOption(p.socketDir), p.port, quoteOption(in.agent.superuser), applicationName, sessionOptions, extra))
 	if errors.Is(err, syscall.ENOENT) || hasCode(err, invalidAuthorization) {
 		// The socket was deleted, or the superuser may not log in. The way of other agents may still be open.
-		conninfo := in.conninfo(in.agent.cfg.Listen, applicationName, in.agent.passfile())
-		if conn, err := in.agent.login(ctx, conninfo+extra); err == nil {
+		if conn, err := in.agent.login(ctx, in.peerConninfo(in.agent.cfg.Listen, in.password())+extra); err == nil {
 			return conn, nil
 		}
 	}
@@ -92,14 +85,32 @@ func (in *instance) connectReloaded(ctx context.Context) (conn *pgx.Conn, err er
 func (in *instance) connectPeer(ctx context.Context, endpoint string) (*pgx.Conn, error) {
 	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
 	defer cancel()
-	conn, err := in.agent.login(ctx, in.conninfo(endpoint, applicationName, in.agent.passfile())+" "+sessionOptions)
-	if e, ok := errors.AsType[*pgconn.PgError](err); ok && e.Code == "28P01" {
+	conn, err := in.agent.login(ctx, in.peerConninfo(endpoint, in.password()))
+	if hasCode(err, invalidPassword) {
+		if stored, err := readPassword(in.agent.cfg.PasswordFile); err == nil && stored != in.password() {
+			if conn, err := in.agent.login(ctx, in.peerConninfo(endpoint, stored)); err == nil {
+				_ = in.usePassword(stored) // the next upkeep writes the receiver's file again
+				return conn, nil
+			}
+		}
 		return nil, fmt.Errorf("%s rejects the password of role %s: password_file must have the same content on all nodes", endpoint, agentRole)
 	}
 	if e, ok := errors.AsType[*net.OpError](err); ok && e.Op == "dial" { // pgx lists every attempt
 		return nil, e
 	}
 	return conn, err
+}
+
+// connectWithLockTimeout opens a local session whose queries fail if a catalog stays locked. A query that ends with its
+// context would cost the session, and the lock may prevent the next login.
+func (in *instance) connectWithLockTimeout(ctx context.Context) (*pgx.Conn, error) {
+	return in.connect(ctx, fmt.Sprint("lock_timeout=", lockTimeout.Milliseconds()))
+}
+
+// peerConninfo returns the connection string for the agent's own sessions as agentRole.
+func (in *instance) peerConninfo(endpoint, password string) string {
+	return in.conninfo(endpoint, applicationName, os.DevNull) + " password=" + quoteOption(password) + " " +
+		sessionOptions
 }
 
 // conninfo returns the connection string for this shard's server on another node.
@@ -117,8 +128,8 @@ func quoteOption(value string) string {
 	return "'" + strings.NewReplacer(`'`, `\'`, `\`, `\\`).Replace(value) + "'"
 }
 
-// passfile is for the agent and its tools.
-func (a *Agent) passfile() string { return filepath.Join(a.cfg.Directory, "pgpass") }
+// toolPassfile is for pg_basebackup and pg_rewind.
+func (in *instance) toolPassfile() string { return filepath.Join(in.dir, "pgpass-tools") }
 
 // passfile is for the server's WAL receiver.
 func (in *instance) passfile() string { return filepath.Join(in.dir, "pgpass") }
@@ -129,7 +140,7 @@ func (in *instance) writePassfile(primary string) error {
 	content := ""
 	if primary != "" {
 		host, port, _ := address(primary, in.id)
-		content = passfileLine(host, fmt.Sprint(port), in.agent.password)
+		content = passfileLine(host, fmt.Sprint(port), in.password())
 	}
 	_, err := writeFile(in.passfile(), content)
 	if err != nil {
@@ -149,28 +160,11 @@ func (in *instance) ensureAgentRole(ctx context.Context, conn *pgx.Conn) error {
 	if err := conn.QueryRow(ctx, "select exists (select from pg_roles where rolname = $1)", agentRole).Scan(&found); err != nil || found {
 		return err
 	}
-	verifier, err := scramVerifier(in.agent.password) // the server may log the statement
+	verifier, err := scramVerifier(in.password()) // the server may log the statement
 	if err == nil {
 		_, err = conn.Exec(ctx, fmt.Sprintf("create role %s login superuser replication password '%s'", agentRole, verifier))
 	}
 	return err
-}
-
-// scramVerifier returns a password in the form in which PostgreSQL stores it (RFC 5803).
-func scramVerifier(password string) (string, error) {
-	const iterations = 4096 // PostgreSQL's default
-	salt := []byte(rand.Text())
-	salted, err := pbkdf2.Key(sha256.New, password, salt, iterations, sha256.Size)
-	if err != nil {
-		return "", err
-	}
-	key := func(name string) []byte {
-		h := hmac.New(sha256.New, salted)
-		h.Write([]byte(name))
-		return h.Sum(nil)
-	}
-	stored, encode := sha256.Sum256(key("Client Key")), base64.StdEncoding.EncodeToString
-	return fmt.Sprintf("SCRAM-SHA-256$%d:%s$%s:%s", iterations, encode(salt), encode(stored[:]), encode(key("Server Key"))), nil
 }
 
 // session is a connection that is opened again after an error.

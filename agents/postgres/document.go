@@ -189,8 +189,16 @@ func (in *instance) verify(ctx context.Context, want *Settings, v *shard.Verific
 		}
 		v.Differences["parameters."+d.Name] = d.Value
 	}
-	if leads && slices.ContainsFunc(differences, func(d difference) bool { return d.NeedsRestart }) {
-		v.HandOver = append(v.HandOver, in.id)
+	if slices.ContainsFunc(differences, func(d difference) bool { return d.NeedsRestart }) {
+		switch obstacle, err := new(fileChecker).check(ctx, in, conn, nil); {
+		case err != nil:
+			return err
+		case obstacle != "":
+			v.Problem = in.name() + " would not start"
+			v.Refusal = v.Problem + ": " + obstacle
+		case leads:
+			v.HandOver = append(v.HandOver, in.id)
+		}
 	}
 	return in.verifyRules(ctx, conn, want, v)
 }

@@ -43,11 +43,14 @@ func TestHandOverAndFailover(t *testing.T) {
 		t.Error("a check passes for the wrong role or shard")
 	}
 
+	// A busy machine may have caused a failover during the start, so the timeline is not always 1.
+	next := first.exec("select ('x' || substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8))::bit(32)::int + 1")
 	c.transfer(second)
 	libpq("insert into t values ('b')")
 	first.wantLog("rewinding", 0)
 	metrics, err := second.get("/metrics")
-	c.must(errors.Join(err, contains(metrics, `cairn_postgres_state{group="pg",shard="0",state="primary"} 1`, `cairn_postgres_timeline{group="pg",shard="0"} 2`)))
+	c.must(errors.Join(err, contains(metrics, `cairn_postgres_state{group="pg",shard="0",state="primary"} 1`,
+		`cairn_postgres_timeline{group="pg",shard="0"} `+next+"\n")))
 
 	second.killPostmaster()
 	third := c.successor(second)

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"maps"
 	"net"
@@ -16,7 +15,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -45,6 +43,12 @@ type instance struct {
 
 	replays map[int]replayProgress // of a primary's standbys, by the pid of their WAL sender
 
+	clones   cloneAttempts
+	restarts backoff // for settings, slots and updates
+
+	rotated      atomic.Pointer[string] // the password in use, if it has changed since the agent started
+	replayPaused atomic.Bool            // by an administrator, as of the last check
+
 	state   atomic.Pointer[state]
 	primary atomic.Pointer[primary] // nil unless its task runs
 	hung    atomic.Int64            // pid of a postmaster that accepts no connections, or 0
@@ -52,6 +56,8 @@ type instance struct {
 	files   sync.Mutex        // orders changes of the state and of the server's settings
 	role    *role             // nil until the first call
 	written map[string]string // parameters in postgresql.auto.conf; nil: unknown
+
+	writtenRules string // the agent's block of pg_hba.conf; guarded by files
 
 	mu       sync.Mutex
 	observed observation
@@ -81,12 +87,21 @@ type topic int
 
 const (
 	aboutProblem topic = iota // why the copy neither leads nor streams
+	aboutObstacle
 	aboutDisk
 	aboutModule
 	aboutRestart
 	aboutSettings
 	aboutDrift
 	aboutSlots
+	aboutUnreadable
+	aboutPassword
+	aboutArchive
+	aboutPeers
+	aboutDifferences
+	aboutDelay
+	aboutResumed
+	aboutRules
 )
 
 // refusal is an error that ends a standby's task, which retries all other errors. Cairn records it, and calls Follow again or places the copy elsewhere.
@@ -132,6 +147,7 @@ func (in *instance) startTask(c shard.Copy, f func(context.Context) error) {
 	t := &task{epoch: c.Epoch, cancel: cancel, done: make(chan struct{})}
 	in.task = t
 	in.observe(func(o *observation) { o.Failure = "" })
+	go in.inspectRegularly(ctx, c)
 	go in.measure(ctx)
 	go in.watchPostmaster(ctx)
 	go func() {
@@ -170,41 +186,6 @@ func (in *instance) stopTask() {
 		<-in.task.done
 		in.task = nil
 	}
-}
-
-// measure keeps the size of the copy and the warning about its disk up to date, and its log bounded.
-func (in *instance) measure(ctx context.Context) {
-	for interval := tick; ; interval = min(2*interval, measureInterval) { // a new copy grows at first
-		if disk := (syscall.Statfs_t{}); syscall.Statfs(in.server.data, &disk) == nil { // a new copy has no directory yet
-			in.warn(aboutDisk, "%s", diskWarning(in.server.data, disk.Bavail*uint64(disk.Bsize), disk.Blocks*uint64(disk.Bsize)))
-		}
-		var bytes int64
-		_ = filepath.WalkDir(in.server.path("base"), func(_ string, e fs.DirEntry, err error) error {
-			if err == nil {
-				if info, err := e.Info(); err == nil { // files come and go
-					bytes += info.Size()
-				}
-			}
-			return ctx.Err()
-		})
-		if ctx.Err() == nil {
-			in.observe(func(o *observation) { o.Bytes = bytes })
-		}
-		if err := in.server.rotateLog(); err != nil {
-			in.log.Warn("cannot rotate the server's log", "error", err)
-		}
-		if wait(ctx, interval) != nil {
-			return
-		}
-	}
-}
-
-// diskWarning returns "" if enough bytes are free. The text has no changing numbers, because each new one is logged.
-func diskWarning(dir string, free, size uint64) string {
-	if limit := min(lowDiskBytes, size/lowDiskShare); free < limit {
-		return fmt.Sprintf("the disk of %s is almost full (less than %d MiB free): make room, but delete nothing in pg_wal", dir, limit>>20)
-	}
-	return ""
 }
 
 // checkData verifies that the data directory is the one that the state describes. If it has disappeared, the copy is lost.
@@ -375,7 +356,7 @@ func (in *instance) drop(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := errors.Join(os.RemoveAll(in.newData().data), os.RemoveAll(filepath.Join(in.dir, "state.json"))); err != nil {
+	if err := errors.Join(in.removeNewData(), os.RemoveAll(filepath.Join(in.dir, "state.json"))); err != nil {
 		return err
 	}
 	in.files.Lock()
@@ -396,9 +377,13 @@ func (in *instance) deleteData(ctx context.Context, st *state) error {
 	}
 	dir, id := in.server.realPath(), in.server.systemID()
 	if id != 0 && (id != st.SystemID || in.promotedByHand() || st.Async && st.Unverified && !st.Primary) {
-		kept := fmt.Sprintf("%s.cairn-kept-%d", dir, time.Now().Unix())
-		in.log.Warn("keeping the data of a dropped copy, because it may have commits that no other copy has", "path", kept)
-		if err := os.Rename(dir, kept); err != nil {
+		suffix := keptSuffix()
+		in.log.Warn("keeping the data of a dropped copy, because it may have commits that no other copy has",
+			"path", dir+suffix)
+		if err := in.vacateTablespaces(suffix); err != nil {
+			return err
+		}
+		if err := os.Rename(dir, dir+suffix); err != nil {
 			return err
 		}
 	}
@@ -406,7 +391,8 @@ func (in *instance) deleteData(ctx context.Context, st *state) error {
 	if err := in.update(func(s *state) { s.Phase, s.Primary = partial, false }); err != nil {
 		return err
 	}
-	return errors.Join(os.RemoveAll(dir), in.removeOldData(), os.RemoveAll(in.passfile()))
+	return errors.Join(in.vacateTablespaces(""), os.RemoveAll(dir), in.removeOldData(), os.RemoveAll(in.passfile()),
+		os.RemoveAll(in.toolPassfile()))
 }
 
 // observe changes the observation, and returns it.
@@ -430,6 +416,12 @@ func (in *instance) warn(t topic, format string, args ...any) {
 	}
 }
 
+// notice sets a warning about an event, which ends after noticeLasts.
+func (in *instance) notice(t topic, text string) {
+	in.warn(t, "%s", text)
+	time.AfterFunc(noticeLasts, func() { in.warn(t, "") })
+}
+
 func (in *instance) status() shard.Status {
 	s, gone := in.state.Load(), in.dataIsGone()
 	in.mu.Lock()
@@ -438,6 +430,8 @@ func (in *instance) status() shard.Status {
 	st.ID, st.Held.Whole, st.Held.Missing = in.id, s.Phase == whole, s.Phase == absent || s.Phase == lost || gone
 	for _, t := range slices.Sorted(maps.Keys(in.warnings)) {
 		st.Warnings = append(st.Warnings, in.warnings[t])
+		// On a primary, aboutSlots reports the past.
+		st.AtRisk = st.AtRisk || slices.Contains(riskTopics, t) || t == aboutSlots && !s.Primary && s.Phase == whole
 	}
 	return st
 }

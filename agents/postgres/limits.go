@@ -78,6 +78,28 @@ const (
 	// A disk is almost full if less than lowDiskBytes, which is the default of max_wal_size, and less than one in lowDiskShare bytes are free.
 	lowDiskBytes = 1 << 30
 	lowDiskShare = 10
+	// fullDiskBytes keeps a copy from taking over: four segments of WAL, of which a promotion needs two at once.
+	fullDiskBytes = 64 << 20
+	// inspectTimeout limits one round of the checks for a takeover, and the check of a new tablespace. Both log in to
+	// several standbys.
+	inspectTimeout = 15 * time.Second
+	// peerProbeInterval is the interval at which a primary logs in to its standbys, which may log each login.
+	peerProbeInterval = 10 * time.Second
+	// archiveOverdue is how long a segment may wait for the archiver before that counts as a failure.
+	archiveOverdue = 30 * time.Second
+	// passwordNotice is how long before its expiry the password causes a warning: longer than a weekend.
+	passwordNotice = 7 * 24 * time.Hour
+	// noticeLasts is how long a warning about an event stays. The log keeps it.
+	noticeLasts = time.Hour
+	// pausePatience is how long commits may wait for a standby whose replay is paused, unless there was a failover. It
+	// is longer than the restart of another standby.
+	pausePatience = 15 * time.Second
+	// minBackoff and maxBackoff limit the pause between clones or restarts that do not help. At maxBackoff, failing
+	// clones cost an idle primary 16 MiB of WAL a minute.
+	minBackoff = 5 * time.Second
+	maxBackoff = 2 * time.Minute
+	// maxPathBytes is the limit of Linux for a path.
+	maxPathBytes = 4096
 	// maxSocketPath is the limit of Linux for the path of a Unix socket.
 	maxSocketPath = 107
 )

@@ -13,9 +13,13 @@ import (
 // Codes of SQLSTATE.
 const (
 	invalidAuthorization = "28000"
+	invalidPassword      = "28P01"
+	programFailed        = "38000"
 	unknownDatabase      = "3D000"
+	noPermission         = "42501"
 	tooManyConnections   = "53300"
 	closedDatabase       = "55000"
+	undefinedFile        = "58P01"
 )
 
 // login opens a session. If the database postgres was dropped or closed, it uses the oldest other one. It stays in

@@ -249,15 +249,22 @@ func TestBadInputIsNamedAndLeftAlone(t *testing.T) {
 	}
 }
 
+// A failover ignores obstacles, so Lead has to check the files too.
 func TestServerWithBrokenConfigurationDoesNotLead(t *testing.T) {
 	c := startCluster(t, nil)
-	old := c.primary()
-	broken := c.others(old)[0]
+	p := c.primary()
+	broken, other := c.others(p)[0], c.others(p)[1]
 	broken.write("pg/0/data/postgresql.conf", "work_mme = 1MB\n")
 	c.awaitOutput("shard show pg/0", "no reload has an effect: unrecognized configuration parameter")
-	_, _ = c.try("shard", "transfer", "pg/0", "--to", broken.name)
-	c.awaitOutput("shard show pg/0", "cannot lead: no reload has an effect")
-	c.successor(broken).exec("insert into t values ('a')")
+
+	// Only that copy and the primary have the last commit, so Cairn chooses it first.
+	other.kill()
+	p.exec("insert into t values ('a')")
+	p.kill()
+	other.start()
+	c.await("the refusal", func() error {
+		return contains(broken.read("cairn.log"), "cannot lead: no reload has an effect")
+	})
 }
 
 var instances = flag.Int("instances", 10, "number of shards in TestInstancesStayBalanced")

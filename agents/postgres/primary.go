@@ -92,8 +92,7 @@ func (p *primary) watchdog(ctx context.Context) error {
 
 // monitor returns when the server has exited or hangs.
 func (p *primary) monitor(ctx context.Context) error {
-	options := fmt.Sprint("lock_timeout=", lockTimeout.Milliseconds())
-	local := session{open: func(ctx context.Context) (*pgx.Conn, error) { return p.in.connect(ctx, options) }}
+	local := session{open: p.in.connectWithLockTimeout}
 	defer local.close()
 	var lastUpkeep time.Time
 	var silent *silence // after the previous attempt, if that timed out
@@ -235,11 +234,7 @@ func (in *instance) inspectSettings(ctx context.Context, conn *pgx.Conn, restart
 	).Scan(&module, &requests, &weakened); err != nil {
 		return false, err
 	}
-	if err := errors.Join(checkConfigFiles(ctx, conn), in.checkListening(ctx, conn)); conn.IsClosed() || ctx.Err() != nil {
-		return false, errors.Join(err, ctx.Err())
-	} else if err != nil {
-		in.warn(aboutSettings, "%v", err)
-	} else if weakened != "" {
+	if weakened != "" {
 		in.warn(aboutSettings, "%s, so a failover may lose acknowledged commits", weakened)
 	} else {
 		in.warn(aboutSettings, "")
@@ -280,7 +275,8 @@ func pendingRestart(ctx context.Context, conn *pgx.Conn) (names []string, err er
 func checkConfigFiles(ctx context.Context, conn *pgx.Conn) error {
 	var problem *string
 	if err := conn.QueryRow(ctx, `
-		select min(format('%s in %s, line %s', error, sourcefile, sourceline)) from pg_file_settings where error ~ 'syntax error|unrecognized'`).Scan(&problem); err != nil || problem == nil {
+		select min(error || coalesce(' in ' || sourcefile || ', line ' || sourceline, '')) from pg_file_settings
+		where error ~ 'syntax error|unrecognized|could not open'`).Scan(&problem); err != nil || problem == nil {
 		return err
 	}
 	return fmt.Errorf("no reload has an effect: %s", *problem)

@@ -44,7 +44,7 @@ func (in *instance) promote(ctx context.Context, c shard.Copy) (_ *pgx.Conn, err
 	if err := in.awaitPromotion(ctx, c, &local); err != nil {
 		return nil, fmt.Errorf("promote the server: %w", err)
 	}
-	return local.conn, makeRoom(ctx, local.conn, sessionsPerCopy*len(c.Members))
+	return local.conn, makeRoom(ctx, local.conn, sessionsPerCopy*len(c.Members)+1) // one for the inspector
 }
 
 // makeRoom ends just enough sessions of clients, idle ones first, to free a number of connection slots. Sessions

@@ -23,6 +23,9 @@ const (
 	oldSuffix = ".cairn-old"
 )
 
+// keptSuffix returns the suffix for data that only an operator may delete.
+func keptSuffix() string { return fmt.Sprint(".cairn-kept-", time.Now().Unix()) }
+
 // localFiles belong to a node, but clones and rewinds replace them with those of the primary.
 var localFiles = []string{"postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf", "server.crt", "server.key"}
 
@@ -65,14 +68,15 @@ func (s *standby) clone(ctx context.Context, reason string) error {
 			return err
 		}
 	}
-	if err := errors.Join(os.RemoveAll(s.newData().data), s.checkSpace(ctx)); err != nil {
+	tablespaces, err := s.prepareClone(ctx)
+	if err != nil {
 		return err
 	}
 	s.log.Info("cloning the leader", "reason", reason, "leader", s.copy.Leader.Endpoint)
 	s.observe(func(o *observation) { o.activity = "cloning" })
 	next := s.newData()
-	if err := s.baseBackup(ctx, next, rate); err != nil {
-		return errors.Join(s.blame(ctx, err), os.RemoveAll(next.data))
+	if err := s.onCloneEnded(ctx, s.baseBackup(ctx, next, tablespaces, rate)); err != nil {
+		return errors.Join(err, s.removeNewData())
 	}
 	if err := s.stop(ctx, "replace its data"); err != nil {
 		return err
@@ -104,36 +108,72 @@ func (s *standby) floor(ctx context.Context) (shard.Position, error) {
 }
 
 // checkSpace refuses a clone that would fail only after it has copied everything, or would fill the disk of other shards.
-func (s *standby) checkSpace(ctx context.Context) error {
+func (s *standby) checkSpace(ctx context.Context, tablespaces []tablespace) error {
 	dir := s.server.realPath()
-	var disk syscall.Statfs_t
 	var inside, outside syscall.Stat_t
-	if err := errors.Join(syscall.Statfs(filepath.Dir(dir), &disk), syscall.Stat(filepath.Dir(dir), &outside)); err != nil {
+	if err := syscall.Stat(filepath.Dir(dir), &outside); err != nil {
 		return refuse("cannot clone into %s: %w", dir, err)
 	}
 	if syscall.Stat(dir, &inside) == nil && inside.Dev != outside.Dev {
 		return refuse("cannot clone into %s, which is a mount point: use a directory below it", dir)
 	}
-	var needed uint64
-	if err := s.leader.conn.QueryRow(ctx, "select sum(pg_database_size(oid))::int8 from pg_database").Scan(&needed); err != nil {
+	var total int64
+	err := s.leader.conn.QueryRow(ctx, "select sum(pg_database_size(oid))::int8 from pg_database").Scan(&total)
+	if err != nil {
 		return err
 	}
-	if free := disk.Bavail * uint64(disk.Bsize); free < needed {
-		return refuse("a clone needs %d MiB beside %s, and %d MiB are free: make room, or delete that directory", needed>>20, dir, free>>20)
+	// By device. A tablespace on the device of the data directory leaves its share there.
+	needed, places := map[uint64]int64{outside.Dev: total}, map[uint64]string{}
+	for _, t := range tablespaces {
+		var bytes int64
+		var location syscall.Stat_t
+		err := s.leader.conn.QueryRow(ctx, "select coalesce(pg_tablespace_size($1::oid), 0)", t.OID).Scan(&bytes)
+		if err := errors.Join(err, syscall.Stat(t.local, &location)); err != nil {
+			return err
+		}
+		needed[outside.Dev] -= bytes
+		needed[location.Dev] += bytes
+		places[location.Dev] = filepath.Join(t.local, t.VersionDir)
+	}
+	places[outside.Dev] = dir
+	for device, place := range places {
+		var disk syscall.Statfs_t
+		if err := syscall.Statfs(filepath.Dir(place), &disk); err != nil {
+			return refuse("cannot clone into %s: %w", place, err)
+		}
+		if free := int64(disk.Bavail) * int64(disk.Bsize); free < needed[device] {
+			return refuse("a clone needs %d MiB beside %s, and %d MiB are free: make room, or delete that directory",
+				needed[device]>>20, place, free>>20)
+		}
 	}
 	return nil
 }
 
-func (s *standby) baseBackup(ctx context.Context, to server, bytesPerSecond int64) error {
-	if _, err := s.server.run(ctx, "pg_basebackup", "--pgdata", to.data, "--dbname", s.toolConninfo(), "--no-password", "--checkpoint=fast", "--no-manifest",
-		"--wal-method=stream", "--slot", slotName(s.copy.Replica), fmt.Sprintf("--max-rate=%dk", min(max(bytesPerSecond>>10, 32), 1<<20))); err != nil {
+func (s *standby) baseBackup(ctx context.Context, to server, tablespaces []tablespace, bytesPerSecond int64) error {
+	args, err := s.stageTablespaces(tablespaces)
+	if err != nil {
+		return err
+	}
+	args = append(args, "--pgdata", to.data, "--dbname", s.toolConninfo(), "--no-password", "--checkpoint=fast",
+		"--no-manifest", "--wal-method=stream", "--slot", slotName(s.copy.Replica),
+		fmt.Sprintf("--max-rate=%dk", min(max(bytesPerSecond>>10, 32), 1<<20)))
+	if err := s.runTool(ctx, "pg_basebackup", args...); err != nil {
 		return err
 	}
 	return s.fetchConfig(ctx, to)
 }
 
+// runTool runs a program that connects with toolConninfo.
+func (s *standby) runTool(ctx context.Context, program string, args ...string) error {
+	_, err := writeFile(s.toolPassfile(), passfileLine("*", "*", s.password()))
+	if err == nil {
+		_, err = s.server.run(ctx, program, args...)
+	}
+	return err
+}
+
 func (s *standby) toolConninfo() string {
-	return s.conninfo(s.copy.Leader.Endpoint, copyName(s.copy.Replica), s.agent.passfile()) +
+	return s.conninfo(s.copy.Leader.Endpoint, copyName(s.copy.Replica), s.toolPassfile()) +
 		" dbname=" + quoteOption(s.leader.conn.Config().Database) + " tcp_user_timeout=10000 keepalives_idle=5"
 }
 
@@ -178,15 +218,23 @@ func (in *instance) install(next server, p phase) error {
 		return err
 	}
 	dir := in.server.realPath()
-	old := dir + oldSuffix
+	suffix := oldSuffix
 	if previous := in.server.systemID(); previous != 0 && previous != id {
-		old = fmt.Sprintf("%s.cairn-kept-%d", dir, time.Now().Unix())
-		in.observe(func(o *observation) { o.SetAside = "a database that the leader does not have is in " + old })
+		suffix = keptSuffix()
+		in.observe(func(o *observation) {
+			o.SetAside = "a database that the leader does not have is in " + dir + suffix
+		})
 	}
-	if err := os.RemoveAll(old); err != nil {
+	if err := in.removeSibling(suffix); err != nil {
 		return err
 	}
-	if err := os.Rename(dir, old); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := in.vacateTablespaces(suffix); err != nil {
+		return err
+	}
+	if err := in.installTablespaces(next); err != nil {
+		return err
+	}
+	if err := os.Rename(dir, dir+suffix); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
 	if err := errors.Join(os.Rename(next.data, dir), syncDir(filepath.Dir(dir))); err != nil {
@@ -196,7 +244,9 @@ func (in *instance) install(next server, p phase) error {
 	return in.update(func(s *state) { s.Phase, s.SystemID, s.Attached, s.Rewinds, s.WasWhole = p, id, 0, 0, false })
 }
 
-func (in *instance) removeOldData() error { return os.RemoveAll(in.server.realPath() + oldSuffix) }
+func (in *instance) removeOldData() error { return in.removeSibling(oldSuffix) }
+
+func (in *instance) removeNewData() error { return in.removeSibling(newSuffix) }
 
 // forgetWritten is called after the agent has replaced postgresql.auto.conf.
 func (in *instance) forgetWritten() {
@@ -232,6 +282,9 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 	case s.state.Load().Paused:
 		return errPaused
 	}
+	if _, err := s.placeTablespaces(ctx); err != nil { // pg_rewind would fail halfway, and leave no usable copy
+		return err
+	}
 	from := s.forkPoint(at.Epoch)
 	if err := s.setAside(from, at); err != nil {
 		return refusal{err}
@@ -262,7 +315,8 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 	s.stuckSince = time.Time{}
 	files := readFiles(s.server)
 	if err = s.checkpointOwnTimeline(ctx, at.Epoch); err == nil {
-		_, err = s.server.run(ctx, "pg_rewind", "--target-pgdata", s.server.data, "--source-server", s.toolConninfo(), "--no-ensure-shutdown")
+		err = s.runTool(ctx, "pg_rewind", "--target-pgdata", s.server.data,
+			"--source-server", s.toolConninfo(), "--no-ensure-shutdown")
 	}
 	s.forgetWritten()
 	if err := errors.Join(err, writeFiles(s.server, files), s.fetchConfig(ctx, s.server), s.server.markStandby()); err != nil {

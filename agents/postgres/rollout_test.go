@@ -42,7 +42,9 @@ func TestRollouts(t *testing.T) {
 	awaitFirstVersion()
 
 	wantDocument("parameters: {work_mem: much}", `invalid value for parameter "work_mem"`, "; rolled back\n")
-	wantDocument("parameters: {shared_preload_libraries: missing}", "pg/0 does not start", `"missing"`, "; rolled back\n")
+	wantDocument("parameters: {shared_preload_libraries: missing}",
+		"pg/0 would not start", `"missing"`, "; rolled back\n")
+	wantDocument("parameters: {superuser_reserved_connections: 999}", "pg/0 does not start", "; rolled back\n")
 	wantRollout("restart --nodes "+c.healthy().name, "1 of 1 nodes changed")
 
 	// A new agent has the document before Cairn sends it, and keeps it when its file changes.

@@ -51,7 +51,10 @@ var fixedParameters = map[string]string{
 }
 
 // roleParameters are the other parameters that Settings cannot contain.
-var roleParameters = []string{groupParameter, "config_file", "data_directory", "hba_file", "port", "primary_conninfo", "primary_slot_name", "synchronous_standby_names"}
+var roleParameters = []string{
+	groupParameter, tablespaceParameter, "config_file", "data_directory", "hba_file", "port", "primary_conninfo",
+	"primary_slot_name", "synchronous_standby_names",
+}
 
 var (
 	parameterName     = regexp.MustCompile(`^[a-zA-Z_]\w*(\.\w+)*$`)
@@ -233,7 +236,7 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 		p["shared_preload_libraries"] = a.withModule(p["shared_preload_libraries"])
 	}
 	p["cairn.lease_file"], p["cairn.shard"], p["cairn.unverified"] = a.cfg.Socket()+".lease", fmt.Sprint(in.id), fmt.Sprint(st.Unverified)
-	p["cairn.managed"] = ""
+	p[tablespaceParameter], p["cairn.managed"] = in.moduleSocket(), ""
 	p["cairn.managed"] = strings.Join(slices.Sorted(maps.Keys(p)), ",")
 	return p
 }
@@ -301,13 +304,23 @@ func quote(value string) string {
 }
 
 // writeHBA puts the agent's rules and those of Settings at the top of pg_hba.conf. The default path is in the data directory.
+// in.files is held.
 func (in *instance) writeHBA(path string) (changed bool, err error) {
 	path = cmp.Or(path, in.server.path("pg_hba.conf"))
 	old, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return false, err
 	}
-	return writeFile(path, in.agent.hbaRules(in.agent.settings.Load())+hbaBlock.ReplaceAllString(string(old), ""))
+	rules := in.agent.hbaRules(in.agent.settings.Load())
+	// in.written is nil if the agent has replaced the files since it wrote them.
+	if found := hbaBlock.FindString(string(old)); in.written != nil && found != "" && found != in.writtenRules {
+		in.notice(aboutRules, "reverted a change of pg_hba.conf in the agent's block: "+
+			"add rules below it, or to pg_hba in the agent's file")
+	}
+	if changed, err = writeFile(path, rules+hbaBlock.ReplaceAllString(string(old), "")); err == nil {
+		in.writtenRules = rules
+	}
+	return changed, err
 }
 
 // hbaRules returns the agent's block of pg_hba.conf.

@@ -114,6 +114,8 @@ func (s *standby) syncSlots(ctx context.Context, local, leader *pgx.Conn) (files
 	for _, c := range copies {
 		i := slices.IndexFunc(originals, func(o logicalSlot) bool { return o.Name == c.Name && o.Plugin == c.Plugin && o.Database == c.Database })
 		if i < 0 || c.Lost {
+			s.log.Info("dropping a logical slot that the primary does not have, or that has lost its WAL",
+				"slot", c.Name)
 			_, err = local.Exec(ctx, "select pg_drop_replication_slot($1)", c.Name)
 		} else {
 			err = s.advanceSlot(ctx, c, originals[i].Confirmed)
@@ -160,6 +162,31 @@ func (s *standby) advanceSlot(ctx context.Context, slot logicalSlot, to uint64) 
 	defer conn.Close(ctx)
 	_, err = conn.Exec(ctx, "select pg_replication_slot_advance($1, $2::pg_lsn)", slot.Name, formatLSN(min(to, slot.Confirmed+maxSlotAdvance)))
 	return err
+}
+
+// followPhysicalSlots advances the standby's copies of the users' physical slots, and returns the names of those that
+// have none. It creates no copies, because it could not tell later whether one is still wanted: a slot on a standby may
+// also have a consumer of its own.
+func followPhysicalSlots(ctx context.Context, local, leader *pgx.Conn) (missing []string, err error) {
+	var originals map[string]string
+	err = leader.QueryRow(ctx, `
+		select coalesce(jsonb_object_agg(slot_name, coalesce(restart_lsn, '0/0')), '{}') from pg_replication_slots
+		where slot_type = 'physical' and not temporary and slot_name !~ $1`, slotPattern).Scan(&originals)
+	if err != nil || len(originals) == 0 {
+		return nil, err
+	}
+	if _, err := local.Exec(ctx, `
+		select pg_replication_slot_advance(slot_name, least(value::pg_lsn, pg_last_wal_replay_lsn()))
+		from jsonb_each_text($1) join pg_replication_slots on slot_name = key
+		where slot_type = 'physical' and not active and restart_lsn < least(value::pg_lsn, pg_last_wal_replay_lsn())`,
+		originals); err != nil {
+		return nil, err
+	}
+	err = local.QueryRow(ctx, `
+		select array_agg(key order by key) from jsonb_each_text($1)
+		where key not in (select slot_name::text from pg_replication_slots where restart_lsn is not null)`,
+		originals).Scan(&missing)
+	return missing, err
 }
 
 // installSlots writes slots into a stopped server. A crash leaves at most a directory with the suffix .tmp, which the server deletes when it starts.

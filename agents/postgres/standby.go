@@ -27,6 +27,10 @@ type standby struct {
 	replay     replayProgress
 	lastUpkeep time.Time
 	restarting bool // it holds the leader's restart lock
+
+	checker       fileChecker
+	afterFailover bool      // the copy was fenced for this epoch, which a hand-over does not do
+	neededSince   time.Time // since when the leader lacks a majority while the replay is paused
 }
 
 // source is the leader's server, once it is ready for this copy.
@@ -49,6 +53,7 @@ func (in *instance) follow(ctx context.Context, c shard.Copy) error {
 	if in.taskRuns(c.Epoch) {
 		return nil
 	}
+	fenced := in.state.Load().Epoch == c.Epoch
 	if err := in.accept(ctx, c.Epoch); err != nil {
 		return err
 	}
@@ -62,7 +67,7 @@ func (in *instance) follow(ctx context.Context, c shard.Copy) error {
 	if err != nil {
 		return err
 	}
-	s := &standby{instance: in, copy: c, started: time.Now()}
+	s := &standby{instance: in, copy: c, started: time.Now(), afterFailover: fenced}
 	s.local.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connect(ctx) }
 	s.leader.open = func(ctx context.Context) (*pgx.Conn, error) { return in.connectPeer(ctx, c.Leader.Endpoint) }
 	in.startTask(c, s.run)
@@ -114,6 +119,9 @@ func (s *standby) step(ctx context.Context) error {
 	}
 	if err := s.inspectSource(ctx); err != nil {
 		s.stuckSince = time.Time{}
+		return err
+	}
+	if err := s.awaitResume(ctx); err != nil {
 		return err
 	}
 	switch {
@@ -316,6 +324,7 @@ func (s *standby) diagnose(ctx context.Context) error {
 		s.stuckSince = time.Time{}
 		return errors.Join(progress("restarting"), s.stop(ctx, "it does not stream"))
 	}
+	s.leader.close() // the next step logs in again, as the receiver has to: that finds a changed password
 	return fmt.Errorf("the WAL receiver does not connect: see %s", s.server.log)
 }
 
@@ -353,6 +362,7 @@ func (s *standby) onStreaming(ctx context.Context) error {
 			return progress("catching up")
 		}
 		s.log.Info("the copy is complete")
+		s.clones = cloneAttempts{}
 		defer s.copy.Notify()
 		return errors.Join(progress("connecting"), s.update(func(s *state) { s.Phase, s.Floor, s.Rewinds = whole, shard.Position{}, 0 }), s.removeOldData())
 	}
@@ -389,11 +399,13 @@ func (s *standby) upkeep(task context.Context) error {
 	if _, err := s.inspectSettings(ctx, local, when); err != nil || st.Paused {
 		return err
 	}
-	// A server pauses its replay if the primary has raised one of standbyLimits above its own. When resumed, it exits, and standbyOptions raises the value.
+	paused, err := s.keepPause(ctx)
+	if err != nil {
+		return err
+	}
 	var pending bool
-	if err := local.QueryRow(ctx, `
-		select exists (select from pg_settings s where `+sqlStandbyNeedsRestart+`),
-		       case when pg_is_wal_replay_paused() then pg_wal_replay_resume() end`).Scan(&pending, nil); err != nil {
+	if err := local.QueryRow(ctx,
+		"select exists (select from pg_settings s where "+sqlStandbyNeedsRestart+")").Scan(&pending); err != nil {
 		return err
 	}
 	leader, err := s.leader.get(ctx)
@@ -407,9 +419,17 @@ func (s *standby) upkeep(task context.Context) error {
 	if err := s.reconfigure(); err != nil {
 		return err
 	}
-	if ok, err := s.lockRestart(ctx, leader, mayRestart && (pending || len(slots) > 0 || s.server.outdated())); !ok {
+	if err := s.compareWithPrimary(ctx, local, leader); err != nil {
+		s.log.Debug("cannot compare the standby with the primary", "error", err)
+	}
+	needed := pending || len(slots) > 0 || s.server.outdated()
+	if !needed {
+		s.restarts = backoff{}
+	}
+	if ok, err := s.lockRestart(ctx, leader, needed && mayRestart && !paused && s.canRestart(ctx)); !ok {
 		return err
 	}
+	s.restarts.extend()     // in case the restart does not help
 	s.agent.applying.Lock() // the apply that has caused the restart may still be checking the server
 	s.observe(func(o *observation) { o.streaming = false })
 	s.agent.applying.Unlock()
@@ -417,6 +437,18 @@ func (s *standby) upkeep(task context.Context) error {
 		return err
 	}
 	return s.installSlots(slots)
+}
+
+// canRestart reports whether a restart is worth the loss of a standby: the server must be able to start again.
+func (s *standby) canRestart(ctx context.Context) bool {
+	if s.restarts.waits() {
+		return false
+	}
+	obstacle, err := s.checker.check(ctx, s.instance, s.local.conn, s.copy.Members)
+	if obstacle != "" { // a session keeps pending_restart for a line that it has read, even after the line was removed
+		s.local.close()
+	}
+	return obstacle == "" && err == nil
 }
 
 // lockRestart reports whether this standby may restart now, if it wants to. An advisory lock on the primary lets one standby restart at a time, and only while

@@ -40,6 +40,8 @@ type state struct {
 	WasWhole bool           // a lost copy is whole again if its directory returns, for example with a volume that is mounted late
 	Rewinds  int            // since the copy was cloned or whole
 
+	Tablespaces string `json:",omitempty"` // the copy's directories outside the data directory; see ownedDirs
+
 	Primary    bool // the server may be running as a primary
 	Unverified bool // it was a primary, and may have commits that no other copy has
 	Async      bool // such commits may have been acknowledged

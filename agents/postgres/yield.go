@@ -8,6 +8,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -23,6 +25,9 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 		return err
 	}
 	defer conn.Close(ctx)
+	if err := p.checkSuccessor(ctx, conn, successor, to); err != nil {
+		return err
+	}
 	archived, cancel := context.WithTimeout(ctx, archivePatience)
 	defer cancel()
 	_ = poll(archived, func() (bool, error) { return !p.in.server.archiving(), nil })
@@ -41,6 +46,31 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 		}
 		return s.Replayed >= lsn, err
 	})
+}
+
+// checkSuccessor repeats the checks that need no access to the successor's machine: its agent reports an obstacle only
+// after a second, and not at all through a node before version 0.3. They precede the checkpoint, because Cairn retries.
+func (p *primary) checkSuccessor(ctx context.Context, conn, successor *pgx.Conn, to shard.Member) error {
+	senders, err := querySenders(ctx, conn)
+	if err != nil {
+		return err
+	} else if !findSender(senders, voterName(to.Replica, p.epoch)).Streaming {
+		return fmt.Errorf("the standby at %s does not stream", to.Endpoint)
+	}
+	var paused bool
+	if err = successor.QueryRow(ctx, "select pg_is_wal_replay_paused()").Scan(&paused); paused {
+		err = errReplayPaused
+	}
+	if err == nil {
+		err = checkConfigFiles(ctx, successor)
+	}
+	if problem, _ := checkRules(ctx, successor); err == nil && problem != "" { // the checks before have had answers
+		err = errors.New(problem)
+	}
+	if err != nil {
+		return fmt.Errorf("the standby at %s cannot take over: %w", to.Endpoint, err)
+	}
+	return nil
 }
 
 // yield shuts the primary down, and returns when `to` has replayed its last record. The former primary can then follow without a rewind.

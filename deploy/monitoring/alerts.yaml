@@ -103,6 +103,13 @@ groups:
         annotations:
           summary: "The storage of {{ $labels.group }} on {{ $labels.instance }} is detached, or reports failures."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-shard-has-no-leader
+      - alert: CairnFailoverAtRisk
+        expr: cairn_shard_group_at_risk_copies > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The next failover of {{ $labels.group }} would fail or do harm. cairn status names the cause on {{ $labels.instance }}."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/postgres-reference.md#could-a-standby-take-over
       - alert: CairnLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[10m]) > 3
         labels: {severity: warning}

@@ -42,6 +42,8 @@ tests:
       - {series: 'cairn_shard_group_attached{job="cairn-bad", group="orders"}', values: 0x40}
       - {series: 'cairn_shard_group_failed_copies{job="cairn-ok", group="users"}', values: 0x40}
       - {series: 'cairn_shard_group_failed_copies{job="cairn-bad", group="users"}', values: 1x40}
+      - {series: 'cairn_shard_group_at_risk_copies{job="cairn-ok", group="users"}', values: 0x40}
+      - {series: 'cairn_shard_group_at_risk_copies{job="cairn-bad", group="users"}', values: 1x40}
       - {series: 'etcd_server_leader_changes_seen_total{job="cairn-ok"}', values: 0+0.2x40}
       - {series: 'etcd_server_leader_changes_seen_total{job="cairn-bad"}', values: 0+1x40}
       - {series: 'cairn_leases_lost_total{job="cairn-ok"}', values: 0+0.2x40}
@@ -86,6 +88,7 @@ tests:
           - {labels: '{job="cairn-bad", alertname="CairnNoLeader"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnShardsWithoutLeader"}', value: 2}
           - {labels: '{job="cairn-bad", alertname="CairnStorageFailing"}', value: 2}
+          - {labels: '{job="cairn-bad", alertname="CairnFailoverAtRisk"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnLeaderChanges"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnLeasesLost"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnHeartbeatsUnanswered"}', value: 1}

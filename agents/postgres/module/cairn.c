@@ -2,7 +2,8 @@
  * cairn: lets a PostgreSQL primary serve clients only while it holds its lease.
  *
  * The agent keeps the lease in a mapped file (docs/agents.md). This module checks it at login, around each statement and before each commit, so
- * a primary that was paused or cut off stops even if its agent cannot act. It also keeps a commit invisible until the standbys have it.
+ * a primary that was paused or cut off stops even if its agent cannot act.
+ * It also keeps a commit invisible until the standbys have it, and refuses a tablespace that would stop a standby.
  */
 #include "postgres.h"
 
@@ -10,6 +11,8 @@
 #include <signal.h>
 #include <stdatomic.h>
 #include <sys/mman.h>
+#include <sys/socket.h>
+#include <sys/un.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -35,6 +38,9 @@ void _PG_init(void);
 
 /* A lease that is renewed late on a busy machine should delay clients, not fail them. */
 #define LEASE_WAIT_MS 250
+
+/* Longer than the agent takes to check a tablespace on all standbys. */
+#define AGENT_WAIT_SECONDS 20
 
 static char *lease_file; /* empty: the server is not managed */
 static int shard;
@@ -188,6 +194,55 @@ check_alter_system(VariableSetStmt *set)
 				errhint("Change the agent's configuration file, and run \"cairn-postgres reload\"."));
 }
 
+/* ask_agent sends a request to a Unix socket, and reads the answer to its end. It sets errno if it returns false. */
+static bool
+ask_agent(const char *path, const char *request, char *answer, size_t size)
+{
+	struct sockaddr_un address = {.sun_family = AF_UNIX};
+	struct timeval timeout = {.tv_sec = AGENT_WAIT_SECONDS};
+	int fd = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
+	size_t length = 0;
+	ssize_t n = -1;
+	int cause;
+
+	if (fd < 0)
+		return false;
+	strlcpy(address.sun_path, path, sizeof(address.sun_path));
+	if (setsockopt(fd, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof(timeout)) == 0 &&
+		connect(fd, (struct sockaddr *) &address, sizeof(address)) == 0 &&
+		send(fd, request, strlen(request), MSG_NOSIGNAL) >= 0 && shutdown(fd, SHUT_WR) == 0)
+	{
+		while ((n = read(fd, answer + length, size - 1 - length)) > 0 ||
+			   (n < 0 && errno == EINTR && !QueryCancelPending && !ProcDiePending))
+			length += Max(n, 0);
+	}
+	cause = errno;
+	close(fd);
+	errno = cause;
+	answer[length] = '\0';
+	return n == 0;
+}
+
+/* A standby exits if it lacks the location of a new tablespace. So the agent first looks for it on all of them. */
+static void
+check_tablespace(const char *location)
+{
+	const char *path = GetConfigOption("cairn_agent.tablespace_check", true, false);
+	char answer[1024];
+
+	/* The server refuses the last three cases itself, or keeps the tablespace in the data directory. */
+	if (path == NULL || path[0] == '\0' || !superuser() || RecoveryInProgress() || !is_absolute_path(location))
+		return;
+	if (!ask_agent(path, location, answer, sizeof(answer)))
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("cannot ask cairn-postgres whether the standbys have the directory \"%s\": %m", location));
+	if (strcmp(answer, "ok") != 0)
+		ereport(ERROR, errcode(ERRCODE_OBJECT_NOT_IN_PREREQUISITE_STATE),
+				errmsg("cannot use \"%s\" for a tablespace: %s", location, answer),
+				errhint("Create the directory on the machine of every copy, for the user of the server. "
+						"All copies must be up."));
+}
+
 static void
 on_utility(PlannedStmt *plan, const char *text, bool read_only, ProcessUtilityContext context, ParamListInfo params, QueryEnvironment *env,
 		   DestReceiver *dest, QueryCompletion *completion)
@@ -203,6 +258,8 @@ on_utility(PlannedStmt *plan, const char *text, bool read_only, ProcessUtilityCo
 	}
 	if (needs_lease_check() && IsA(statement, AlterSystemStmt))
 		check_alter_system(castNode(AlterSystemStmt, statement)->setstmt);
+	if (IsA(statement, CreateTableSpaceStmt))
+		check_tablespace(castNode(CreateTableSpaceStmt, statement)->location);
 	(next_utility ? next_utility : standard_ProcessUtility)(plan, text, read_only, context, params, env, dest, completion);
 }
 

@@ -1,0 +1,90 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"regexp"
+	"time"
+)
+
+// backoff spaces out attempts that cost the healthy copies something. The zero value allows an attempt at once.
+type backoff struct {
+	pause time.Duration
+	until time.Time
+}
+
+func (b *backoff) waits() bool { return time.Now().Before(b.until) }
+
+// extend starts the next pause, which is twice as long as the previous one.
+func (b *backoff) extend() {
+	b.pause = min(max(2*b.pause, minBackoff), maxBackoff)
+	b.until = time.Now().Add(b.pause)
+}
+
+// cloneAttempts describes the clones since the copy was last whole. Each one costs the primary a checkpoint and two
+// segments of WAL, and reads its data. Cairn repeats Follow at once, so this outlives the task, and also a drop.
+type cloneAttempts struct {
+	backoff
+	leader     string // endpoint; another leader gets an attempt at once
+	cause      error  // of the pause
+	unreadable string // the primary's file at which the last attempt has failed
+}
+
+var unreadableFile = regexp.MustCompile(`ERROR: could not open (?:file|directory) "(.+?)": Permission denied`)
+
+// prepareClone returns the leader's tablespaces, or why no clone starts now. A cause that can be checked without a
+// clone is checked every minBackoff, so that its repair is noticed soon.
+func (s *standby) prepareClone(ctx context.Context) (all []tablespace, err error) {
+	c := &s.clones
+	if c.leader != s.copy.Leader.Endpoint {
+		*c = cloneAttempts{leader: s.copy.Leader.Endpoint}
+	}
+	if c.waits() {
+		return nil, c.cause
+	}
+	if s.leaderCannotRead(ctx, c.unreadable) {
+		c.until = time.Now().Add(minBackoff)
+		return nil, c.cause
+	}
+	c.unreadable = ""
+	if all, err = s.placeTablespaces(ctx); err == nil {
+		err = errors.Join(s.removeNewData(), s.checkSpace(ctx, all))
+	}
+	if _, refused := errors.AsType[refusal](err); refused {
+		c.cause, c.until = err, time.Now().Add(minBackoff)
+	}
+	return all, err
+}
+
+// onCloneEnded starts the pause before the next clone, and returns the error with that information. A clone without an
+// error counts too, until the copy is whole.
+func (s *standby) onCloneEnded(ctx context.Context, err error) error {
+	c := &s.clones
+	if ctx.Err() != nil { // a new epoch has interrupted it
+		return err
+	}
+	c.extend()
+	if err == nil {
+		c.cause = errors.New("the last clone has not become complete, so the next attempt waits")
+		return nil
+	}
+	if m := unreadableFile.FindStringSubmatch(err.Error()); m != nil && s.leaderCannotRead(ctx, m[1]) {
+		c.unreadable, c.until = m[1], time.Now().Add(minBackoff)
+		c.cause = refuse("%w; the next attempt starts when the primary can read that", err)
+	} else {
+		c.cause = s.blame(ctx, fmt.Errorf("%w; the next attempt starts after %s", err, c.pause))
+	}
+	return c.cause
+}
+
+// leaderCannotRead reports whether the leader's server lacks the permission for a file or directory.
+func (s *standby) leaderCannotRead(ctx context.Context, path string) bool {
+	if path == "" {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	_, err := s.leader.conn.Exec(ctx, "select pg_read_binary_file($1, 0, 0, true)", path)
+	return hasCode(err, noPermission)
+}

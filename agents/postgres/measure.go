@@ -1,0 +1,78 @@
+package postgres
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+	"syscall"
+)
+
+// measure keeps the size of the copy and the warnings about its files up to date, and its log bounded.
+func (in *instance) measure(ctx context.Context) {
+	for interval := tick; ; interval = min(2*interval, measureInterval) { // a new copy grows at first
+		bytes, unreadable, full := int64(0), "", ""
+		for _, dir := range append([]string{in.server.realPath()}, in.server.tablespaceDirs()...) {
+			n, path := walkFiles(ctx, dir)
+			bytes, unreadable, full = bytes+n, cmp.Or(unreadable, path), cmp.Or(full, checkDisk(dir))
+		}
+		if ctx.Err() != nil {
+			return
+		}
+		in.observe(func(o *observation) { o.Bytes = bytes })
+		in.warn(aboutDisk, "%s", cmp.Or(full, checkDisk(in.server.path("pg_wal"))))
+		if unreadable == "" {
+			in.warn(aboutUnreadable, "")
+		} else {
+			in.warn(aboutUnreadable, "the server cannot read %s, so clones and rewinds fail: "+
+				"move it away, or give it to the user %s",
+				unreadable, in.agent.superuser)
+		}
+		if err := in.server.rotateLog(); err != nil {
+			in.log.Warn("cannot rotate the server's log", "error", err)
+		}
+		if wait(ctx, interval) != nil {
+			return
+		}
+	}
+}
+
+// walkFiles returns the size of a directory without the WAL, and an entry that the agent's user cannot read, if any.
+func walkFiles(ctx context.Context, dir string) (bytes int64, unreadable string) {
+	const readOK = 4 // R_OK of access(2)
+	_ = filepath.WalkDir(dir, func(path string, e fs.DirEntry, err error) error {
+		if err == nil && e.IsDir() && e.Name() == "pg_wal" {
+			return filepath.SkipDir
+		}
+		if err == nil && e.Type().IsRegular() {
+			if info, err := e.Info(); err == nil { // files come and go
+				bytes += info.Size()
+			}
+			err = syscall.Access(path, readOK)
+		}
+		if errors.Is(err, fs.ErrPermission) {
+			unreadable = path
+		}
+		return ctx.Err()
+	})
+	return bytes, unreadable
+}
+
+func checkDisk(dir string) string {
+	var disk syscall.Statfs_t
+	if syscall.Statfs(dir, &disk) != nil { // a new copy has no directory yet
+		return ""
+	}
+	return diskWarning(dir, disk.Bavail*uint64(disk.Bsize), disk.Blocks*uint64(disk.Bsize))
+}
+
+// diskWarning returns "" if enough bytes are free. The text has no changing numbers, because each new one is logged.
+func diskWarning(dir string, free, size uint64) string {
+	if limit := min(lowDiskBytes, size/lowDiskShare); free < limit {
+		return fmt.Sprintf("the disk of %s is almost full (less than %d MiB free): "+
+			"make room, but delete nothing in pg_wal", dir, limit>>20)
+	}
+	return ""
+}

@@ -1,0 +1,140 @@
+package postgres
+
+import (
+	"context"
+	"crypto/hmac"
+	"crypto/pbkdf2"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// The password of the agents
+//
+// The password is in two places: password_file on each node, and the role in the database. A copy keeps using the
+// password that works, and changes to that of the file as soon as the role has it. So an operator can change the two in
+// any order, and nothing restarts. The agent never changes the role's password.
+
+// passwordMatch caches whether a password has a verifier, because that takes milliseconds.
+type passwordMatch struct {
+	password, verifier string
+	matches            bool
+}
+
+func (m *passwordMatch) check(password, verifier string) bool {
+	if m.password != password || m.verifier != verifier {
+		*m = passwordMatch{password, verifier, hasVerifier(password, verifier)}
+	}
+	return m.matches
+}
+
+// password returns the password with which the copy logs in to other nodes.
+func (in *instance) password() string {
+	if p := in.rotated.Load(); p != nil {
+		return *p
+	}
+	return in.agent.password
+}
+
+// usePassword changes the password of the copy, and of its WAL receiver.
+func (in *instance) usePassword(password string) error {
+	if password != in.password() {
+		in.rotated.Store(&password)
+		in.log.Info("using the new password", "file", in.agent.cfg.PasswordFile)
+	}
+	in.files.Lock()
+	defer in.files.Unlock()
+	if in.role == nil {
+		return nil
+	}
+	return in.writePassfile(in.role.primary)
+}
+
+// checkRole returns why the other copies could not use this server as role cairn, or "". Standbys have the roles of
+// their primary.
+func (i *inspector) checkRole(ctx context.Context, conn *pgx.Conn) (string, error) {
+	role, err := queryOne[struct {
+		Verifier                           string
+		Login, Super, Expired, ExpiresSoon bool
+	}](ctx, conn, `
+		select coalesce(rolpassword, ''), rolcanlogin, rolsuper, coalesce(rolvaliduntil < now(), false),
+		       coalesce(rolvaliduntil < now() + $2::interval, false)
+		from pg_authid where rolname = $1`, agentRole, passwordNotice)
+	if errors.Is(err, pgx.ErrNoRows) {
+		return "role cairn does not exist: create it with LOGIN SUPERUSER and the password in password_file", nil
+	} else if err != nil {
+		return "", err
+	}
+	path := i.agent.cfg.PasswordFile
+	stored, err := readPassword(path)
+	if err == nil && i.storedMatch.check(stored, role.Verifier) && stored != i.password() {
+		err = i.usePassword(stored)
+	}
+	works := i.usedMatch.check(i.password(), role.Verifier)
+	switch {
+	case err != nil:
+		i.warn(aboutPassword, "the agent would not start again: password_file: %v", err)
+	case works && stored != i.password():
+		i.warn(aboutPassword, "%s has a new password, but the agent still uses the previous one: "+
+			"set it on the primary with ALTER ROLE cairn PASSWORD", path)
+	case role.ExpiresSoon && !role.Expired:
+		i.warn(aboutPassword, "the password of role cairn expires within %d days: "+
+			"ALTER ROLE cairn VALID UNTIL 'infinity'",
+			passwordNotice/(24*time.Hour))
+	default:
+		i.warn(aboutPassword, "")
+	}
+	switch {
+	case !works:
+		return fmt.Sprintf("role cairn does not have the password in %s, stored with scram-sha-256: "+
+			"correct the file on all nodes, or the role", path), nil
+	case role.Expired:
+		return "the password of role cairn has expired: ALTER ROLE cairn VALID UNTIL 'infinity'", nil
+	case !role.Login || !role.Super: // a superuser needs no REPLICATION, and has no connection limit
+		return "role cairn has lost an attribute: ALTER ROLE cairn LOGIN SUPERUSER", nil
+	}
+	return "", nil
+}
+
+// scramVerifier returns a password in the form in which PostgreSQL stores it (RFC 5803).
+func scramVerifier(password string) (string, error) {
+	const iterations = 4096 // PostgreSQL's default
+	return saltedVerifier(password, []byte(rand.Text()), iterations)
+}
+
+// hasVerifier reports whether a verifier belongs to a password.
+func hasVerifier(password, verifier string) bool {
+	var iterations int
+	var rest string
+	if _, err := fmt.Sscanf(verifier, "SCRAM-SHA-256$%d:%s", &iterations, &rest); err != nil {
+		return false
+	}
+	encoded, _, _ := strings.Cut(rest, "$")
+	salt, err := base64.StdEncoding.DecodeString(encoded)
+	if err != nil {
+		return false
+	}
+	own, err := saltedVerifier(password, salt, iterations)
+	return err == nil && own == verifier
+}
+
+func saltedVerifier(password string, salt []byte, iterations int) (string, error) {
+	salted, err := pbkdf2.Key(sha256.New, password, salt, iterations, sha256.Size)
+	if err != nil {
+		return "", err
+	}
+	key := func(name string) []byte {
+		h := hmac.New(sha256.New, salted)
+		h.Write([]byte(name))
+		return h.Sum(nil)
+	}
+	stored, encode := sha256.Sum256(key("Client Key")), base64.StdEncoding.EncodeToString
+	return fmt.Sprintf("SCRAM-SHA-256$%d:%s$%s:%s",
+		iterations, encode(salt), encode(stored[:]), encode(key("Server Key"))), nil
+}

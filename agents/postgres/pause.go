@@ -1,0 +1,116 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"strconv"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+)
+
+// Paused replay
+//
+// Administrators pause the replay of a standby to rescue data. Such a standby still acknowledges commits, but it cannot
+// follow a new leader, and a restart or a promotion would end the pause. So the agent leaves it alone, unless the shard
+// cannot commit without it.
+
+var errReplayPaused = errors.New("replay is paused: when you are done, run select pg_wal_replay_resume() there")
+
+// pauseCause tells who has paused the replay.
+type pauseCause int
+
+const (
+	notPaused pauseCause = iota
+	pausedByHand
+	// The primary has raised one of standbyLimits above the standby's value. When resumed, the server exits, and
+	// standbyOptions raises the value.
+	pausedByServer
+)
+
+// queryPause returns why the replay is paused. The server records the primary's limits before it pauses.
+func (in *instance) queryPause(ctx context.Context, conn *pgx.Conn) (pauseCause, error) {
+	var paused bool
+	err := conn.QueryRow(ctx, `
+		select case when pg_is_in_recovery() then pg_is_wal_replay_paused() else false end`).Scan(&paused)
+	if err != nil || !paused {
+		return notPaused, err
+	}
+	control, err := in.server.controlData(ctx)
+	if err != nil {
+		return notPaused, err
+	}
+	for _, limit := range standbyLimits {
+		var running int
+		if err := conn.QueryRow(ctx, "select current_setting($1)::int", limit.name).Scan(&running); err != nil {
+			return notPaused, err
+		}
+		if needed, _ := strconv.Atoi(control[limit.control]); running < needed {
+			return pausedByServer, nil
+		}
+	}
+	return pausedByHand, nil
+}
+
+// checkReplay returns a pause as an obstacle. It also reports a pause that has ended between two tasks of the copy.
+func (i *inspector) checkReplay(ctx context.Context, conn *pgx.Conn) (string, error) {
+	cause, err := i.queryPause(ctx, conn)
+	if err != nil {
+		return "", err
+	}
+	paused, first := cause == pausedByHand, !i.inspected
+	if i.inspected = true; i.replayPaused.Swap(paused) && !paused && first {
+		i.reportResumed()
+	}
+	if paused {
+		return errReplayPaused.Error(), nil
+	}
+	return "", nil
+}
+
+func (in *instance) reportResumed() {
+	in.notice(aboutResumed, "the paused replay was resumed, because the shard needed this copy")
+}
+
+// keepPause reports whether an administrator has paused the replay. It ends a pause of the server itself.
+func (s *standby) keepPause(ctx context.Context) (bool, error) {
+	cause, err := s.queryPause(ctx, s.local.conn)
+	if cause == pausedByServer && !s.state.Load().Paused {
+		_, err = s.local.conn.Exec(ctx, "select pg_wal_replay_resume()")
+	}
+	return cause == pausedByHand, err
+}
+
+// awaitResume returns errReplayPaused for a paused standby that does not stream from the leader, which is ready. It
+// resumes the replay if the leader stays without a majority. After a hand-over, the former primary gets time to start.
+func (s *standby) awaitResume(ctx context.Context) error {
+	ctx, cancel := s.unlessLocked(ctx, queryTimeout) // the new leader may be waiting for this standby
+	defer cancel()
+	if s.local.conn == nil || s.local.conn.IsClosed() {
+		return nil
+	}
+	if paused, _ := s.keepPause(ctx); !paused { // if the server does not answer, the next steps report that
+		s.neededSince = time.Time{}
+		return nil
+	}
+	senders, err := querySenders(ctx, s.leader.conn)
+	if err != nil {
+		return err
+	}
+	leader := s.copy
+	leader.Replica = leader.Leader.Replica
+	name := func(replica uint64) string { return voterName(replica, leader.Epoch) }
+	patience := pausePatience
+	if s.afterFailover {
+		patience = stuckAfter
+	}
+	if majorityStreams(leader, senders, name) || s.neededSince.IsZero() {
+		s.neededSince = time.Now()
+	}
+	if time.Since(s.neededSince) < patience {
+		return errReplayPaused
+	}
+	s.reportResumed()
+	_, err = s.local.conn.Exec(ctx, "select pg_wal_replay_resume()")
+	return err
+}

@@ -1,0 +1,243 @@
+package postgres
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+
+	"github.com/google/renameio/v2"
+)
+
+// Tablespaces
+//
+// A tablespace is a link in pg_tblspc to a location, which belongs to the administrator. The copy's files are in one
+// subdirectory of the location, the version directory. Whatever the agent does with a data directory, it does with its
+// version directories:
+//
+//	data.cairn-new     LOCATION/SHARD.cairn-new/PG_15_202209061
+//	data               LOCATION/PG_15_202209061
+//	data.cairn-old     LOCATION/SHARD.cairn-old/PG_15_202209061
+//
+// state.Tablespaces lists these directories, so that they are known after the data directory was deleted. The agent
+// deletes nothing else in a location, and never creates one: it may be a volume that is not mounted.
+
+// tablespace is a tablespace of the leader.
+type tablespace struct {
+	OID                        uint32
+	Name, Location, VersionDir string
+
+	local string // the location on this machine; it differs if an adopted standby has mapped it
+}
+
+// tablespaceLink is an entry of pg_tblspc.
+type tablespaceLink struct{ path, location string }
+
+// tablespaceLinks leaves out the tablespaces that are inside the data directory.
+func (s server) tablespaceLinks() (links []tablespaceLink) {
+	entries, _ := os.ReadDir(s.path("pg_tblspc")) // there may be no data
+	for _, e := range entries {
+		path := s.path("pg_tblspc", e.Name())
+		if location, err := os.Readlink(path); err == nil && filepath.IsAbs(location) {
+			links = append(links, tablespaceLink{path, filepath.Clean(location)})
+		}
+	}
+	return links
+}
+
+// versionDir returns the name of the server's subdirectory in each location. The catalog version is the third field of
+// pg_control in every version.
+func (s server) versionDir() string {
+	major, _ := os.ReadFile(s.path("PG_VERSION")) // without these files, no directory has the name
+	control, _ := os.ReadFile(s.path("global", "pg_control"))
+	catalog := binary.NativeEndian.Uint32(append(control, make([]byte, 16)...)[12:])
+	return fmt.Sprintf("PG_%s_%d", strings.TrimSpace(string(major)), catalog)
+}
+
+// tablespaceDirs returns the version directories to which the data directory links.
+func (s server) tablespaceDirs() (dirs []string) {
+	for _, l := range s.tablespaceLinks() {
+		dirs = append(dirs, filepath.Join(l.location, s.versionDir()))
+	}
+	return dirs
+}
+
+// sharesTablespace reports whether another server that runs on this machine uses a version directory.
+func (s server) sharesTablespace(dir string) bool {
+	same := func(a, b string) bool {
+		x, errX := os.Stat(a)
+		y, errY := os.Stat(b)
+		return errX == nil && errY == nil && os.SameFile(x, y)
+	}
+	links, _ := filepath.Glob("/proc/[0-9]*/cwd/pg_tblspc/*") // the pattern is valid
+	return slices.ContainsFunc(links, func(link string) bool {
+		cwd := filepath.Dir(filepath.Dir(link))
+		location, err := os.Readlink(link)
+		theirs := filepath.Join(filepath.Dir(cwd), "root", location, filepath.Base(dir)) // it may be in a container
+		return err == nil && !same(cwd, s.data) && same(theirs, dir)
+	})
+}
+
+// ownedDirs returns state.Tablespaces. A path can contain every other byte than the separator.
+func (s *state) ownedDirs() []string {
+	return strings.FieldsFunc(s.Tablespaces, func(r rune) bool { return r == 0 })
+}
+
+func (s *state) setOwnedDirs(dirs []string) {
+	slices.Sort(dirs)
+	s.Tablespaces = strings.Join(slices.Compact(dirs), "\x00")
+}
+
+func (in *instance) own(dir string) error {
+	return in.update(func(s *state) { s.setOwnedDirs(append(s.ownedDirs(), dir)) })
+}
+
+func isVersionDir(dir string) bool { return strings.HasPrefix(filepath.Base(dir), "PG_") }
+
+// recordLinkedTablespaces keeps state.Tablespaces up to date while a server creates and drops tablespaces. An entry
+// stays for as long as its directory exists, because the links disappear first if the data directory is deleted.
+func (in *instance) recordLinkedTablespaces() error {
+	before := in.state.Load()
+	dirs := append(before.ownedDirs(), in.server.tablespaceDirs()...)
+	dirs = slices.DeleteFunc(dirs, func(dir string) bool { return !exists(dir) })
+	return in.update(func(s *state) {
+		if s.Phase == whole && s.Tablespaces == before.Tablespaces && !in.dataIsGone() {
+			s.setOwnedDirs(dirs)
+		}
+	})
+}
+
+// removeOwned deletes the directories of state.Tablespaces that match, unless another server uses them.
+func (in *instance) removeOwned(matches func(dir string) bool) error {
+	var kept []string
+	for _, dir := range in.state.Load().ownedDirs() {
+		if !matches(dir) {
+			kept = append(kept, dir)
+		} else if in.server.sharesTablespace(dir) {
+			in.log.Warn("keeping a tablespace that another server uses", "path", dir)
+		} else if err := os.RemoveAll(dir); err != nil {
+			return err
+		}
+	}
+	return in.update(func(s *state) { s.setOwnedDirs(kept) })
+}
+
+// removeSibling deletes the directory beside the data directory that has a suffix, and its tablespaces.
+func (in *instance) removeSibling(suffix string) error {
+	return errors.Join(os.RemoveAll(in.server.realPath()+suffix),
+		in.removeOwned(func(dir string) bool { return strings.HasSuffix(dir, suffix) }))
+}
+
+// siblingDir returns where the sibling of the data directory with a suffix has its version directory.
+func (in *instance) siblingDir(location, suffix string) string {
+	return filepath.Join(location, fmt.Sprint(in.id, suffix))
+}
+
+// placeTablespaces returns the leader's tablespaces, or refuses if this machine has no place for one of them.
+func (s *standby) placeTablespaces(ctx context.Context) ([]tablespace, error) {
+	ctx, cancel := context.WithTimeout(ctx, queryTimeout)
+	defer cancel()
+	all, err := queryAll[tablespace](ctx, s.leader.conn, `
+		select oid, spcname, pg_tablespace_location(oid), `+sqlVersionDir+` from pg_tablespace
+		where pg_tablespace_location(oid) like '/%' order by oid`)
+	owned := append(s.state.Load().ownedDirs(), s.server.tablespaceDirs()...)
+	for i := range all {
+		t := &all[i]
+		t.local = t.Location
+		for _, l := range s.server.tablespaceLinks() {
+			if filepath.Base(l.path) == strconv.Itoa(int(t.OID)) && !strings.HasSuffix(l.location, oldSuffix) {
+				t.local = l.location
+			}
+		}
+		var location syscall.Stat_t
+		switch dir := filepath.Join(t.local, t.VersionDir); {
+		case syscall.Stat(t.local, &location) != nil || int(location.Uid) != os.Geteuid():
+			return nil, refuse("tablespace %s needs the directory %s on this machine: "+
+				"create or mount it, for the user %s",
+				t.Name, t.local, s.agent.superuser)
+		case s.server.sharesTablespace(dir):
+			return nil, refuse("tablespace %s needs %s, which another server on this machine uses", t.Name, dir)
+		case !isEmpty(dir) && !slices.Contains(owned, dir):
+			return nil, refuse("tablespace %s needs %s, which has files of another copy: move it away", t.Name, dir)
+		}
+	}
+	return all, err
+}
+
+// sqlVersionDir is server.versionDir in SQL.
+const sqlVersionDir = `(select format('PG_%s_%s',
+	current_setting('server_version_num')::int / 10000, catalog_version_no)
+	from pg_control_system())`
+
+// stageTablespaces returns the options with which pg_basebackup writes the tablespaces beside the present ones.
+func (in *instance) stageTablespaces(all []tablespace) (options []string, _ error) {
+	escape := strings.NewReplacer("=", `\=`).Replace
+	for _, t := range all {
+		dir := in.siblingDir(t.local, newSuffix)
+		if err := errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700), in.own(dir)); err != nil {
+			return nil, err
+		}
+		options = append(options, "--tablespace-mapping="+escape(t.Location)+"="+escape(dir))
+	}
+	return options, nil
+}
+
+// vacateTablespaces frees the version directories of a stopped server. With a suffix, the linked ones are moved, and
+// the data directory stays usable. All others are deleted.
+func (in *instance) vacateTablespaces(suffix string) error {
+	version := in.server.versionDir()
+	for _, l := range in.server.tablespaceLinks() {
+		dir, aside := filepath.Join(l.location, version), in.siblingDir(l.location, suffix)
+		var err error
+		switch {
+		case !exists(dir) || strings.HasSuffix(l.location, oldSuffix) || in.server.sharesTablespace(dir):
+		case suffix == "":
+			err = in.own(dir)
+		case suffix == oldSuffix:
+			err = errors.Join(os.MkdirAll(aside, 0o700), in.own(aside), l.move(version, aside))
+		default:
+			err = errors.Join(os.MkdirAll(aside, 0o700), l.move(version, aside))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return in.removeOwned(isVersionDir)
+}
+
+// installTablespaces moves the tablespaces of a clone to their locations, after vacateTablespaces.
+func (in *instance) installTablespaces(next server) error {
+	version := next.versionDir()
+	for _, l := range next.tablespaceLinks() {
+		if !strings.HasSuffix(l.location, newSuffix) { // it was created after placeTablespaces, and is in its place
+			continue
+		}
+		location := filepath.Dir(l.location)
+		if err := in.own(filepath.Join(location, version)); err != nil {
+			return err
+		}
+		if err := errors.Join(l.move(version, location), os.Remove(l.location)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// move moves the version directory to another location on the same file system, durably.
+func (l tablespaceLink) move(version, location string) error {
+	to := filepath.Join(location, version)
+	if err := os.Remove(to); err != nil && !errors.Is(err, fs.ErrNotExist) { // succeeds only if it is empty
+		return err
+	}
+	if err := os.Rename(filepath.Join(l.location, version), to); err != nil {
+		return err
+	}
+	return errors.Join(syncDir(location), renameio.Symlink(location, l.path), syncDir(filepath.Dir(l.path)))
+}

@@ -1,0 +1,83 @@
+//go:build servers
+
+package postgres_test
+
+import (
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// Each machine sees its own volume at the same path.
+func TestTablespaces(t *testing.T) {
+	if err := exec.Command("unshare", "--mount", "true").Run(); err != nil {
+		t.Skip("needs the right to mount:", err)
+	}
+	var mount string
+	c := startCluster(t, func(m *machine) {
+		mount = filepath.Join(m.c.dir, "mnt")
+		m.c.must(os.MkdirAll(mount, 0o755))
+		m.mount = mount
+	})
+	p := c.primary()
+	standby, other := c.others(p)[0], c.others(p)[1]
+	create := fmt.Sprintf("create tablespace fast location '%s/fast'", mount)
+	wantRefusal := func(statement string, texts ...string) {
+		t.Helper()
+		_, err := p.query(statement)
+		c.must(contains(fmt.Sprint(err), texts...))
+	}
+	wantFiles := func(m *machine, want int) {
+		t.Helper()
+		c.await("the files of "+m.name, func() error {
+			if got, _ := filepath.Glob(m.path("volume/fast/*")); len(got) != want {
+				return fmt.Errorf("got %v, want %d", got, want)
+			}
+			return nil
+		})
+	}
+	p.byHand("mkdir", p.path("volume/fast"), other.path("volume/fast"), p.ownDir("shared")+"/fast")
+	wantRefusal(create, "does not exist", standby.ip)
+	c.must(os.Mkdir(standby.path("volume/fast"), 0o755))
+	wantRefusal(create, "does not belong to", standby.ip)
+	wantRefusal("create tablespace fast location '"+p.path("shared/fast")+"'", "is the primary's directory")
+	standby.byHand("sh", "-c", "rmdir $0 && mkdir $0", standby.path("volume/fast"))
+	p.exec(create, "alter table t set tablespace fast", "insert into t values ('a')")
+	c.awaitRows("a")
+
+	// A clone replaces the files that a deleted data directory has left.
+	c.await("the record of the tablespace", func() error { return contains(standby.read("pg/0/state.json"), mount) })
+	standby.kill()
+	c.must(os.RemoveAll(standby.path("pg/0/data")))
+	standby.start()
+	c.await("the clone", func() error { return contains(standby.read("pg/agent.log"), "the copy is lost") })
+	c.awaitRows("a")
+	wantFiles(standby, 1)
+
+	p.diverge()
+	p.kill()
+	next := c.successor(p)
+	next.exec("insert into t values ('b')")
+	p.start()
+	c.awaitRows("a,b")
+	p.wantLog("msg=rewinding", 1)
+
+	// A copy that lacks the directory says so, and does not burden the primary.
+	clones := strings.Count(p.read("pg/agent.log"), "cloning the leader")
+	p.kill()
+	c.must(os.RemoveAll(p.path("volume/fast")))
+	c.must(os.RemoveAll(p.path("pg/0/data")))
+	p.start()
+	c.awaitOutput("shard show pg/0", "tablespace fast needs the directory "+mount+"/fast")
+	p.wantLog("cloning the leader", clones)
+	p.byHand("mkdir", p.path("volume/fast"))
+	c.awaitRows("a,b")
+
+	c.cairn("shard-group", "drop", "pg", "--yes-delete-all-of", "pg", "--force")
+	for _, m := range c.machines {
+		wantFiles(m, 0)
+	}
+}

@@ -1,0 +1,233 @@
+package postgres
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/cairndb/cairn/shard"
+)
+
+// Could this copy take over now?
+//
+// A running server hides many faults: it keeps the settings that it has loaded, and the connections that it has. They
+// appear at the next failover. So the agent keeps looking for them. An obstacle would make a takeover fail, and Cairn
+// refuses a hand-over because of it. A risk lets a takeover succeed but do harm, and only raises an alert. A check that
+// gets no answer changes nothing.
+
+// riskTopics are the warnings that set shard.Status.AtRisk.
+var riskTopics = []topic{
+	aboutDisk, aboutSettings, aboutUnreadable, aboutPassword, aboutArchive, aboutPeers, aboutDifferences,
+}
+
+// inspector runs the checks beside the task of a copy. It has its own session, so a check that waits delays nothing.
+type inspector struct {
+	*instance
+	copy    shard.Copy
+	local   session
+	checker fileChecker
+
+	storedMatch, usedMatch passwordMatch // for the password in the file, and the one in use
+
+	inspected   bool // it has had an answer about the replay
+	probedAt    time.Time
+	unreachable bool // the last probe of the standbys has failed
+}
+
+// inspectRegularly runs until ctx ends. It also tells Cairn when the result changes.
+func (in *instance) inspectRegularly(ctx context.Context, c shard.Copy) {
+	i := &inspector{instance: in, copy: c}
+	i.local.open = in.connectWithLockTimeout
+	defer i.local.close()
+	if c.Leader.Replica == c.Replica {
+		in.warn(aboutDifferences, "")
+		go in.serveTablespaceChecks(ctx)
+	}
+	for last := in.status(); wait(ctx, upkeepInterval) == nil; {
+		if in.state.Load().Phase == whole {
+			if err := i.inspect(ctx); err != nil {
+				in.log.Debug("cannot check whether the copy could take over", "error", err)
+			}
+		}
+		if now := in.status(); now.Obstacle != last.Obstacle || now.AtRisk != last.AtRisk {
+			last = now
+			c.Notify()
+		}
+	}
+}
+
+func (i *inspector) inspect(task context.Context) error {
+	ctx, cancel := context.WithTimeout(task, inspectTimeout)
+	defer cancel()
+	conn, err := i.local.get(ctx)
+	if err != nil {
+		return err
+	}
+	var found []string
+	for _, check := range []func(context.Context, *pgx.Conn) (string, error){
+		i.checkFiles, i.checkRole, i.checkReplay, i.checkAddress, i.checkVolumes,
+	} {
+		obstacle, err := check(ctx, conn)
+		if err != nil {
+			return err
+		} else if obstacle != "" {
+			found = append(found, obstacle)
+		}
+	}
+	if task.Err() != nil { // the copy may have been dropped
+		return task.Err()
+	}
+	i.setObstacle(strings.Join(found, "; "))
+	if len(found) == 0 {
+		i.probeStandbys(ctx)
+	}
+	return errors.Join(i.repeatReload(ctx, conn), i.checkArchive(ctx, conn), i.recordLinkedTablespaces())
+}
+
+func (in *instance) setObstacle(obstacle string) {
+	in.observe(func(o *observation) { o.Obstacle = obstacle })
+	switch {
+	case obstacle == "":
+		in.warn(aboutObstacle, "")
+	case in.state.Load().Primary:
+		in.warn(aboutObstacle, "could not return as a standby: %s", obstacle)
+	default:
+		in.warn(aboutObstacle, "cannot take over: %s", obstacle)
+	}
+}
+
+func (i *inspector) checkFiles(ctx context.Context, conn *pgx.Conn) (string, error) {
+	return i.checker.check(ctx, i.instance, conn, i.copy.Members)
+}
+
+func (i *inspector) checkAddress(ctx context.Context, conn *pgx.Conn) (string, error) {
+	if err := i.checkListening(ctx, conn); err != nil && !conn.IsClosed() {
+		return err.Error(), nil
+	}
+	return "", ctx.Err()
+}
+
+// checkVolumes finds a tablespace that is not mounted, and a disk without room for the WAL of a new timeline.
+func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
+	for _, l := range i.server.tablespaceLinks() {
+		if !exists(l.location) {
+			return fmt.Sprintf("the directory %s of a tablespace is missing: mount it", l.location), nil
+		}
+	}
+	var disk syscall.Statfs_t
+	wal := i.server.path("pg_wal")
+	if syscall.Statfs(wal, &disk) == nil && disk.Bavail*uint64(disk.Bsize) < fullDiskBytes {
+		return fmt.Sprintf("less than %d MiB are free for %s: make room", fullDiskBytes>>20, wal), nil
+	}
+	return "", nil
+}
+
+// repeatReload reloads a server that has not loaded its role, because its files had an error at that time.
+func (i *inspector) repeatReload(ctx context.Context, conn *pgx.Conn) error {
+	var outdated bool
+	err := conn.QueryRow(ctx, `
+		select exists (select from pg_file_settings
+		               where applied and name in ('primary_conninfo', 'primary_slot_name', 'synchronous_standby_names')
+		                     and setting <> current_setting(name))`).Scan(&outdated)
+	if outdated && !i.state.Load().Paused {
+		i.server.signal(syscall.SIGHUP)
+	}
+	return err
+}
+
+// checkArchive warns if WAL waits for the archiver. The statistics do not count all failures, such as a missing
+// program, so the age of the oldest waiting segment counts too.
+func (i *inspector) checkArchive(ctx context.Context, conn *pgx.Conn) error {
+	var archives, failing bool
+	if err := conn.QueryRow(ctx, `
+		select current_setting('archive_mode') = 'always' or
+		       current_setting('archive_mode') = 'on' and not pg_is_in_recovery(),
+		       coalesce(last_failed_time > coalesce(last_archived_time, '-infinity'), false)
+		from pg_stat_archiver`).Scan(&archives, &failing); err != nil {
+		return err
+	}
+	var waiting time.Duration
+	if ready, _ := filepath.Glob(i.server.path("pg_wal", "archive_status", "*.ready")); archives && len(ready) > 0 {
+		if info, err := os.Stat(ready[0]); err == nil { // otherwise it was just archived
+			waiting = time.Since(info.ModTime())
+		}
+	}
+	if waiting > archiveOverdue || failing && waiting > 0 {
+		i.warn(aboutArchive, "archive_command fails or is too slow, "+
+			"so a failover would leave a gap in the archive: see %s",
+			i.server.log)
+	} else {
+		i.warn(aboutArchive, "")
+	}
+	return nil
+}
+
+// probeStandbys lets a primary log in to its standbys, as it would have to after a failover. Only the second failure in
+// a row is reported, because a standby may be restarting.
+func (i *inspector) probeStandbys(ctx context.Context) {
+	p := i.primary.Load()
+	if p == nil {
+		i.warn(aboutPeers, "")
+		return
+	} else if time.Since(i.probedAt) < peerProbeInterval {
+		return
+	}
+	i.probedAt = time.Now()
+	followers, problem := i.status().Followers, ""
+	for _, m := range p.members.Load().Members {
+		streams := func(f shard.Follower) bool { return f.Replica == m.Replica && f.CaughtUp }
+		if m.Endpoint == "" || !slices.ContainsFunc(followers, streams) {
+			continue
+		}
+		if conn, err := i.connectPeer(ctx, m.Endpoint); err != nil {
+			problem = fmt.Sprintf("could not follow the standby at %s after a failover: %v", m.Endpoint, err)
+		} else {
+			_ = conn.Close(ctx) // it has done its job
+		}
+	}
+	if ctx.Err() == nil && (problem == "" || i.unreachable) {
+		i.warn(aboutPeers, "%s", problem)
+	}
+	i.unreachable = problem != ""
+}
+
+// compareWithPrimary warns of what the primary has, and would be gone after a failover to this standby.
+func (s *standby) compareWithPrimary(ctx context.Context, local, leader *pgx.Conn) error {
+	ours, err := readFileSettings(ctx, local)
+	if err != nil {
+		return err
+	}
+	theirs, err := readFileSettings(ctx, leader)
+	if err != nil {
+		return err
+	}
+	missing, err := followPhysicalSlots(ctx, local, leader)
+	if err != nil || !s.agent.applying.TryLock() {
+		return err
+	}
+	differences := slices.DeleteFunc(ours.shortfalls(theirs), func(name string) bool {
+		_, rolledOut := s.agent.document.Parameters[name] // a rollout reaches the primary last
+		return rolledOut
+	})
+	s.agent.applying.Unlock()
+	var risks []string
+	for _, name := range differences {
+		risks = append(risks, fmt.Sprintf("a failover to this standby would change %s from %q to %q: "+
+			"configure all nodes alike",
+			name, theirs.get(name), ours.get(name)))
+	}
+	for _, name := range missing {
+		risks = append(risks, fmt.Sprintf("the physical slot %s would not survive a failover to this standby: "+
+			"run select pg_create_physical_replication_slot('%[1]s', true) here too, or drop the slot", name))
+	}
+	s.warn(aboutDifferences, "%s", strings.Join(risks, "; "))
+	return nil
+}
