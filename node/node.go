@@ -391,12 +391,14 @@ func (n *Node) awaitReady() {
 	close(n.ready)
 }
 
-// checkFiles lets the engine notice missing files while it is idle.
+// checkFiles lets the engine notice missing files while it is idle, and keeps the credentials on the disk.
 func (n *Node) checkFiles() {
 	for {
 		select {
 		case <-time.After(checkFilesInterval):
-			n.engine.CheckFiles()
+			if n.engine.CheckFiles() {
+				n.creds.RestoreFile()
+			}
 		case <-n.ctx.Done():
 			return
 		}

@@ -146,7 +146,8 @@ func TestSyncFailsWithoutTheFile(t *testing.T) {
 func TestCheckFilesFindsMissingFiles(t *testing.T) {
 	for pattern, needed := range map[string]bool{
 		"MANIFEST-*": true, "marker.manifest.*": true, "*.sst": true, "*.log": true, "raft": true,
-		"LOCK": false, "OPTIONS-*": false, "SYNCED": false, "staging": false,
+		"marker.format-version.*": true,
+		"LOCK":                    false, "OPTIONS-*": false, "SYNCED": false, "staging": false,
 	} {
 		t.Run(pattern, func(t *testing.T) {
 			p, dir, _ := usedStore(t)
@@ -177,4 +178,20 @@ func TestCrashIsNotDamage(t *testing.T) {
 		_, err = p.Get([]byte("later"))
 		check(t, errors.Join(err, p.Close()))
 	}
+}
+
+func TestStoreStaysLockedWithoutItsLockFile(t *testing.T) {
+	first, dir, _ := usedStore(t)
+	check(t, os.Remove(filepath.Join(dir, "LOCK")))
+	link := filepath.Join(t.TempDir(), "link") // within a process, Pebble knows the locked paths
+	check(t, os.Symlink(dir, link))
+	cfg := engine.PebbleConfig{Dir: link, ReadOnly: true, MustExist: true, OnFatal: func(error) {}}
+	if second, err := engine.OpenPebble(cfg); err == nil {
+		t.Error("opened a store that is in use, want an error")
+		check(t, second.Close())
+	}
+	check(t, first.Close())
+	second, err := engine.OpenPebble(cfg)
+	check(t, err)
+	check(t, second.Close())
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"os"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -73,6 +74,7 @@ type Pebble struct {
 	db    *pebble.DB
 	cache *pebble.Cache
 	lock  *pebble.Lock
+	dir   *os.File // holds the lock of the directory itself; nil if there is none
 
 	logs   openLogs
 	synced syncedFile
@@ -116,7 +118,7 @@ func OpenPebble(cfg PebbleConfig) (*Pebble, error) {
 		return nil, err
 	}
 	if err := p.checkBeforeOpen(); err != nil {
-		return nil, errors.Join(err, p.lock.Close())
+		return nil, errors.Join(err, p.unlock())
 	}
 	if !cfg.ReadOnly {
 		p.freeStagedSpace()
@@ -127,7 +129,7 @@ func OpenPebble(cfg PebbleConfig) (*Pebble, error) {
 			return nil, err // blocked goroutines still use the cache and the lock
 		}
 		p.cache.Unref()
-		return nil, errors.Join(err, p.lock.Close())
+		return nil, errors.Join(err, p.unlock())
 	}
 	if cfg.ReadOnly {
 		return p, nil
@@ -147,7 +149,11 @@ func (p *Pebble) lockDir() (err error) {
 	} else if _, err := p.cfg.FS.Stat(p.cfg.Dir); err != nil {
 		return fmt.Errorf("open store: %w", err)
 	}
-	p.lock, err = pebble.LockDirectory(p.cfg.Dir, p.cfg.FS)
+	if err = p.flockDir(); err == nil {
+		if p.lock, err = pebble.LockDirectory(p.cfg.Dir, p.cfg.FS); err != nil {
+			p.funlockDir()
+		}
+	}
 	var path *fs.PathError
 	var errno syscall.Errno
 	switch {
@@ -157,6 +163,35 @@ func (p *Pebble) lockDir() (err error) {
 		return fmt.Errorf("lock store: %w", err)
 	}
 	return fmt.Errorf("the store is in use by another process (%w)", err)
+}
+
+// flockDir locks the directory itself, because Pebble's lock ends when someone deletes the file LOCK. It fails only if
+// the directory is locked: not every file system can do that.
+func (p *Pebble) flockDir() error {
+	if !p.logs.onDisk {
+		return nil
+	}
+	dir, err := os.Open(p.cfg.Dir)
+	if err != nil {
+		return nil
+	}
+	if err := syscall.Flock(int(dir.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); errors.Is(err, syscall.EAGAIN) {
+		return errors.Join(err, dir.Close())
+	}
+	p.dir = dir
+	return nil
+}
+
+func (p *Pebble) funlockDir() {
+	if p.dir != nil {
+		_ = syscall.Flock(int(p.dir.Fd()), syscall.LOCK_UN) // a child process that is starting shares the descriptor
+		_ = p.dir.Close()                                   // it was only read
+	}
+}
+
+func (p *Pebble) unlock() error {
+	defer p.funlockDir()
+	return p.lock.Close()
 }
 
 // freeStagedSpace deletes the staged files of an existing store, because opening it needs disk space. The WAL never refers to them: Pebble links a
@@ -300,5 +335,5 @@ func (p *Pebble) Close() error {
 	}
 	err = p.db.Close()
 	p.cache.Unref()
-	return errors.Join(wrap("store", err), p.lock.Close())
+	return errors.Join(wrap("store", err), p.unlock())
 }

@@ -109,24 +109,26 @@ func (p *Pebble) checkSynced(l *openLog) error {
 }
 
 // CheckFiles stops the engine with ErrFileGone if a file is missing that a restart would need. Call it periodically:
-// an idle store makes no syncs, and does not read its manifest and tables.
-func (p *Pebble) CheckFiles() {
+// an idle store makes no syncs, and does not read its manifest and tables. It reports whether the store is in place.
+func (p *Pebble) CheckFiles() bool {
 	if !p.logs.onDisk || p.life.enter() != nil {
-		return
+		return false
 	}
 	defer p.life.leave()
 	for l := range p.logs.files.Range {
 		if p.checkSynced(l.(*openLog)) != nil {
-			return
+			return false
 		}
 	}
 	// Pebble may replace a file during one search, but not the same file during two.
 	if path := p.missingFile(); path != "" && path == p.missingFile() {
 		p.fail(fmt.Errorf("%w: %s", ErrFileGone, path))
+		return false
 	}
+	return true
 }
 
-// missingFile returns the path of a missing manifest or table, or "".
+// missingFile returns the path of a missing marker, manifest or table, or "".
 func (p *Pebble) missingFile() string {
 	store, err := pebble.Peek(p.cfg.Dir, p.cfg.FS)
 	if err != nil {
@@ -134,6 +136,9 @@ func (p *Pebble) missingFile() string {
 	}
 	if !store.Exists {
 		return p.cfg.FS.PathJoin(p.cfg.Dir, manifestMarker)
+	}
+	if store.FormatMajorVersion == pebble.FormatDefault {
+		return p.cfg.FS.PathJoin(p.cfg.Dir, formatMarker)
 	}
 	paths := []string{store.ManifestFilename}
 	levels, _ := p.db.SSTables() // fails only for a table that was just replaced

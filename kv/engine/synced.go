@@ -28,6 +28,7 @@ import (
 const (
 	syncedName     = "SYNCED"
 	manifestMarker = "marker.manifest.*"
+	formatMarker   = "marker.format-version.*"
 	// Pebble's names of files, as formats of their numbers.
 	manifestName = "MANIFEST-%06d"
 	walName      = "%06d.log"

@@ -118,7 +118,7 @@ func (c *Credentials) readState() (*trustpb.NodeState, error) {
 		return nil, &base.Corruption{Where: c.statePath(), Cause: err}
 	}
 	if state.Key == nil && len(c.cfg.Registry.Record(c.self()).GetPublicKey()) > 0 {
-		return nil, &base.Corruption{Where: c.statePath(), Cause: errors.New("the node's key is missing: start with an empty store directory and --replace-lost")}
+		return nil, &base.Corruption{Where: c.statePath(), Cause: errors.New("the node's key is missing")}
 	}
 	return state, nil
 }
@@ -136,6 +136,22 @@ func (c *Credentials) writeState(state *trustpb.NodeState) error {
 		return err
 	}
 	return errors.Join(syncDir(dir), syncDir(c.cfg.StoreDir)) // the key must be durable before the cluster records it
+}
+
+// RestoreFile writes the node's file again if it was deleted. Otherwise its keys would be lost at the next restart.
+func (c *Credentials) RestoreFile() {
+	c.changing.Lock()
+	defer c.changing.Unlock()
+	state := c.view.Load().state
+	if _, err := os.Stat(c.statePath()); state.Key == nil || !errors.Is(err, fs.ErrNotExist) {
+		return
+	}
+	if err := c.writeState(state); err == nil {
+		c.cfg.Logger.Warn("restored the node's credentials, which were deleted", "file", c.statePath())
+	} else if c.complaints.first("restore", c.cfg.Now()) {
+		c.cfg.Logger.Error("cannot restore the node's credentials, which were deleted: do not restart the node",
+			"file", c.statePath(), "error", err)
+	}
 }
 
 func syncDir(path string) error {
