@@ -15,6 +15,9 @@ import (
 // This file limits the memory of responses that clients have not read yet. gRPC queues a response of any size for each
 // stream, and net/http holds one for each connection. So a large response needs room in the backlog of its connection
 // and of the node, which it frees when it has been written to the socket. responses.go applies that to calls.
+//
+// All connections share the room of the node, so a few clients could make the others wait. Therefore a connection has
+// an allowance that needs no such room, clients on slow links return theirs, and stalled clients are disconnected.
 
 // backlog is the room of a node. It is safe for concurrent use.
 type backlog struct {
@@ -27,7 +30,7 @@ type backlog struct {
 	mu       sync.Mutex
 	holders  map[*receiver]struct{} // those with unread > 0
 	waiting  int                    // responses that wait for room
-	checking bool                   // a call of closeStalled is scheduled
+	checking bool                   // a call of makeRoom is scheduled
 }
 
 // receiver is the room of a connection.
@@ -38,7 +41,9 @@ type receiver struct {
 	http    bool
 
 	// Guarded by backlog.mu.
-	unread   int64     // held of both rooms
+	unread   int64     // held of the connection's room
+	charged  int64     // held of the node's room. Invariant: charged <= unread
+	since    time.Time // when the client last had nothing to read
 	progress time.Time // when the client last read a chunk, or had nothing to read
 	closed   bool
 }
@@ -74,11 +79,17 @@ func (r *receiver) tryAcquire(n int64) bool {
 	if !r.room.TryAcquire(n) {
 		return false
 	}
-	if !r.backlog.room.TryAcquire(n) {
+	r.backlog.mu.Lock()
+	defer r.backlog.mu.Unlock()
+	switch {
+	case r.unread-r.charged+n <= connAllowanceBytes:
+		r.holdLocked(n, 0)
+	case r.backlog.room.TryAcquire(n):
+		r.holdLocked(n, n)
+	default:
 		r.room.Release(n)
 		return false
 	}
-	r.hold(n)
 	return true
 }
 
@@ -97,17 +108,20 @@ func (r *receiver) acquire(ctx context.Context, n int64) error {
 		r.room.Release(n)
 		return context.Cause(ctx)
 	}
-	r.hold(n)
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	r.holdLocked(n, n)
 	return nil
 }
 
-func (r *receiver) hold(n int64) {
-	r.backlog.mu.Lock()
-	defer r.backlog.mu.Unlock()
+// holdLocked records that n bytes of the connection's room were taken, and charged bytes of the node's.
+func (r *receiver) holdLocked(n, charged int64) {
 	if r.unread == 0 {
-		r.progress = time.Now()
+		r.since = time.Now()
+		r.progress = r.since
 		r.backlog.holders[r] = struct{}{}
 	}
+	r.charged += charged
 	if r.unread += n; r.closed {
 		r.releaseLocked(n)
 	}
@@ -126,7 +140,15 @@ func (r *receiver) releaseLocked(n int64) {
 		delete(r.backlog.holders, r)
 	}
 	r.room.Release(n)
-	r.backlog.room.Release(n)
+	r.limitChargeLocked(r.unread)
+}
+
+// limitChargeLocked returns the room of the node that the connection holds beyond limit.
+func (r *receiver) limitChargeLocked(limit int64) {
+	if r.charged > limit {
+		r.backlog.room.Release(r.charged - limit)
+		r.charged = limit
+	}
 }
 
 // advance records that a chunk was written to the socket.
@@ -149,18 +171,25 @@ func (b *backlog) addWaiting(n int) {
 	defer b.mu.Unlock()
 	if b.waiting += n; b.waiting > 0 && !b.checking {
 		b.checking = true
-		time.AfterFunc(stallCheckInterval, b.closeStalled)
+		time.AfterFunc(stallCheckInterval, b.makeRoom)
 	}
 }
 
-// closeStalled closes the connections whose clients have stopped reading, if other responses wait because of them.
-func (b *backlog) closeStalled() {
+// makeRoom runs while responses wait for room of the node. It takes that room back from clients that read slowly, and
+// closes the connections of those that have stopped reading, if they hold much.
+func (b *backlog) makeRoom() {
 	var stalled []*receiver
 	var bytes int64
 	b.mu.Lock()
 	for r := range b.holders {
-		if b.waiting > 0 && time.Since(r.progress) >= stallTimeout {
-			stalled, bytes = append(stalled, r), bytes+r.unread
+		switch {
+		case b.waiting == 0:
+		case time.Since(r.progress) >= stallTimeout:
+			if r.unread > connAllowanceBytes || r.charged > 0 {
+				stalled, bytes = append(stalled, r), bytes+r.unread
+			}
+		case r.progress.Sub(r.since) >= slowReadTime:
+			r.limitChargeLocked(0)
 		}
 	}
 	b.checking = false

@@ -6,11 +6,13 @@ import (
 	"encoding/binary"
 	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"net/http"
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"golang.org/x/net/http2"
@@ -229,4 +231,41 @@ func TestClientsThatReadGetAllResponses(t *testing.T) {
 	if err := clients.Wait(); err != nil {
 		t.Error(err)
 	}
+}
+
+// Clients that have filled the backlog of the node must not delay those on other connections for long.
+func TestFullBacklogDoesNotHoldUpOtherClients(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := newBacklog(slog.New(slog.DiscardHandler))
+		var slow []*receiver
+		for range nodeBacklogBytes / responseWeightMax {
+			r := b.newReceiver(nil, false) // closing it panics
+			r.tryAcquire(responseWeightMax)
+			slow = append(slow, r)
+		}
+		other := b.newReceiver(nil, false)
+		if !other.tryAcquire(100 << 10) {
+			t.Error("a response of 100 KiB has to wait, want it sent at once")
+		}
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		go func() {
+			for ; ctx.Err() == nil; time.Sleep(300 * time.Millisecond) {
+				for _, r := range slow {
+					r.advance()
+				}
+			}
+		}()
+		if err := other.acquire(ctx, responseWeightMax); err != nil {
+			t.Errorf("large response beside clients on slow links: got %v, want room", err)
+		}
+		time.Sleep(stallTimeout)
+		for _, r := range append(slow, other) {
+			r.release(responseWeightMax / 2)
+			r.close()
+		}
+		if !b.room.TryAcquire(nodeBacklogBytes) {
+			t.Error("the node lacks room after all connections were closed")
+		}
+	})
 }

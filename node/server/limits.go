@@ -47,6 +47,9 @@ const (
 	// of 100 MB/s with a round trip of 300 ms.
 	connBacklogBytes = 32 << 20
 	nodeBacklogBytes = 128 << 20
+	// connAllowanceBytes is how much of its backlog a connection may use although that of the node is full. It is
+	// enough for the usual values and events, and less than the kernel buffers for a socket.
+	connAllowanceBytes = 256 << 10
 	// smallResponseBytes is the size up to which a response needs no room: less than the memory of its call. So leases,
 	// locks and health checks never wait.
 	smallResponseBytes = 4 << 10
@@ -59,6 +62,9 @@ const (
 	responseChunkBytes = 32 << 10
 	stallTimeout       = 3 * time.Second
 	stallCheckInterval = 250 * time.Millisecond
+	// slowReadTime is how long a client must have kept reading until only the limit of its connection applies to what
+	// it has not read. The buffers of a client that does not read are full much sooner.
+	slowReadTime = time.Second
 	// scrapesInFlight limits concurrent scrapes of the metrics: two Prometheus servers, and some manual requests.
 	scrapesInFlight = 4
 	// MetricsKeyspaces limits the keyspaces, and the shard groups, that have their own series: about 1,200 series, twice as many as all others of a node.
