@@ -13,12 +13,30 @@ const (
 	heapFloor = 64 << 20
 )
 
-// paceGC sets the collector's target now, and again after each collection.
-func paceGC() {
-	samples := []metrics.Sample{{Name: "/gc/heap/live:bytes"}, {Name: "/gc/scan/stack:bytes"}, {Name: "/gc/scan/globals:bytes"}}
-	metrics.Read(samples)
-	debug.SetGCPercent(gcPercentFor(samples[0].Value.Uint64(), samples[1].Value.Uint64()+samples[2].Value.Uint64()))
-	runtime.AddCleanup(new(*byte), func(struct{}) { paceGC() }, struct{}{}) // a pointer, so that it is not part of a larger allocation
+// paceGC sets the collector's target now, and again after each collection. memoryLimit is that of GOMEMLIMIT.
+func paceGC(memoryLimit int64) {
+	setGCTarget(memoryLimit)
+	runtime.AddCleanup(new(*byte), paceGC, memoryLimit) // a pointer, so that it is not part of a larger allocation
+}
+
+// setGCTarget sets the percentage for the present live heap. That of a small heap is over 1,000, and in a burst of
+// requests the next call is late: the percentage would then apply to a much larger heap. A memory limit prevents that.
+func setGCTarget(memoryLimit int64) {
+	roots := readMetric("/gc/scan/stack:bytes") + readMetric("/gc/scan/globals:bytes")
+	percent := gcPercentFor(readMetric("/gc/heap/live:bytes"), roots)
+	if percent > gcPercent {
+		idle := readMetric("/memory/classes/heap/released:bytes") + readMetric("/memory/classes/heap/free:bytes")
+		used := readMetric("/memory/classes/total:bytes") - idle // the total never decreases, so it is read last
+		memoryLimit = min(memoryLimit, int64(used)+2*heapFloor)
+	}
+	debug.SetGCPercent(percent)
+	debug.SetMemoryLimit(memoryLimit)
+}
+
+func readMetric(name string) uint64 {
+	sample := []metrics.Sample{{Name: name}}
+	metrics.Read(sample)
+	return sample[0].Value.Uint64()
 }
 
 // gcPercentFor returns the GOGC for a live heap and its roots. Go's target is live + (live+roots) * GOGC/100, and at least 4 MiB * GOGC/100.

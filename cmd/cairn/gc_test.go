@@ -1,6 +1,11 @@
 package main
 
-import "testing"
+import (
+	"math"
+	"runtime"
+	"runtime/debug"
+	"testing"
+)
 
 func TestHeapTarget(t *testing.T) {
 	const mib, roots = 1 << 20, 2 << 20
@@ -9,4 +14,19 @@ func TestHeapTarget(t *testing.T) {
 			t.Errorf("live heap of %d MiB: got a target of %d MiB, want %d", live/mib, got/mib, want/mib)
 		}
 	}
+}
+
+// In a burst, the live heap grows before the percentage of the small heap is replaced.
+func TestHeapTargetAfterBurst(t *testing.T) {
+	defer debug.SetMemoryLimit(debug.SetMemoryLimit(-1))
+	defer debug.SetGCPercent(debug.SetGCPercent(100))
+	runtime.GC()
+	before := readMetric("/gc/heap/live:bytes")
+	setGCTarget(math.MaxInt64)
+	burst := make([]byte, heapFloor)
+	runtime.GC()
+	if got, want := readMetric("/gc/heap/goal:bytes"), 2*before+3*heapFloor; got > want {
+		t.Errorf("got a target of %d MiB, want at most %d", got>>20, want>>20)
+	}
+	runtime.KeepAlive(burst)
 }

@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/http"
 	"net/http/pprof"
+	"runtime/debug"
 	"strings"
 	"time"
 
@@ -143,7 +144,7 @@ func (f *startFlags) run(ctx context.Context, e env) error {
 		go agent.supervise(running, cfg.Logger)
 	}
 	if e.getenv("GOGC") == "" {
-		paceGC()
+		paceGC(debug.SetMemoryLimit(-1))
 	}
 	p := &process{store: f.store, binaries: f.binaries, launcher: launcher, command: f.restartCommand, supervised: f.supervised || f.binaries != "",
 		systemd: systemd, log: cfg.Logger, onStopped: stopped, requested: make(chan *metapb.RestartTarget, 1)}
