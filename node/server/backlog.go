@@ -22,6 +22,7 @@ import (
 // backlog is the room of a node. It is safe for concurrent use.
 type backlog struct {
 	room     *semaphore.Weighted
+	reserve  *semaphore.Weighted // further room, for which no response waits
 	retained *semaphore.Weighted // for responses that wait for room, and cannot be computed again
 	logger   *slog.Logger
 	stopping context.Context // ends all waits
@@ -42,7 +43,8 @@ type receiver struct {
 
 	// Guarded by backlog.mu.
 	unread   int64     // held of the connection's room
-	charged  int64     // held of the node's room. Invariant: charged <= unread
+	charged  int64     // held of the node's room and reserve
+	borrowed int64     // held of the reserve. Invariant: borrowed <= charged <= unread
 	since    time.Time // when the client last had nothing to read
 	progress time.Time // when the client last read a chunk, or had nothing to read
 	closed   bool
@@ -51,6 +53,7 @@ type receiver struct {
 func newBacklog(logger *slog.Logger) *backlog {
 	b := &backlog{
 		room:     semaphore.NewWeighted(nodeBacklogBytes),
+		reserve:  semaphore.NewWeighted(reserveBacklogBytes),
 		retained: semaphore.NewWeighted(nodeBacklogBytes),
 		logger:   logger,
 		holders:  make(map[*receiver]struct{}),
@@ -85,6 +88,9 @@ func (r *receiver) tryAcquire(n int64) bool {
 	case r.unread-r.charged+n <= connAllowanceBytes:
 		r.holdLocked(n, 0)
 	case r.backlog.room.TryAcquire(n):
+		r.holdLocked(n, n)
+	case r.backlog.reserve.TryAcquire(n):
+		r.borrowed += n
 		r.holdLocked(n, n)
 	default:
 		r.room.Release(n)
@@ -145,9 +151,11 @@ func (r *receiver) releaseLocked(n int64) {
 
 // limitChargeLocked returns the room of the node that the connection holds beyond limit.
 func (r *receiver) limitChargeLocked(limit int64) {
-	if r.charged > limit {
-		r.backlog.room.Release(r.charged - limit)
-		r.charged = limit
+	if excess := r.charged - limit; excess > 0 {
+		repaid := min(excess, r.borrowed)
+		r.backlog.reserve.Release(repaid)
+		r.backlog.room.Release(excess - repaid)
+		r.charged, r.borrowed = limit, r.borrowed-repaid
 	}
 }
 

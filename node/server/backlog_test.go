@@ -238,7 +238,7 @@ func TestFullBacklogDoesNotHoldUpOtherClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := newBacklog(slog.New(slog.DiscardHandler))
 		var slow []*receiver
-		for range nodeBacklogBytes / responseWeightMax {
+		for range (nodeBacklogBytes + reserveBacklogBytes) / responseWeightMax {
 			r := b.newReceiver(nil, false) // closing it panics
 			r.tryAcquire(responseWeightMax)
 			slow = append(slow, r)
@@ -268,4 +268,39 @@ func TestFullBacklogDoesNotHoldUpOtherClients(t *testing.T) {
 			t.Error("the node lacks room after all connections were closed")
 		}
 	})
+}
+
+// Only a part of many stalled clients has room at a time, so closing them all takes many times stallTimeout.
+func TestNewResponseDoesNotWaitBehindAllStalledClients(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := newBacklog(slog.New(slog.DiscardHandler))
+		for range 1000 {
+			socket := &closingConn{}
+			socket.receiver = b.newReceiver(socket, false)
+			if r := socket.receiver; !r.tryAcquire(1 << 20) {
+				go func() { _ = r.acquire(t.Context(), 1<<20) }() // fails when the test ends
+			}
+		}
+		time.Sleep(stallTimeout + time.Second)
+		for range 100 {
+			r := b.newReceiver(nil, false)
+			if !r.tryAcquire(1 << 20) {
+				t.Fatal("the response of another client has to wait, want it sent at once")
+			}
+			r.release(1 << 20)
+		}
+	})
+}
+
+// closingConn frees its room when it is closed, as the server of a connection does.
+type closingConn struct {
+	net.Conn
+	receiver *receiver
+}
+
+func (c *closingConn) RemoteAddr() net.Addr { return &net.TCPAddr{} }
+
+func (c *closingConn) Close() error {
+	c.receiver.close()
+	return nil
 }

@@ -47,6 +47,9 @@ const (
 	// of 100 MB/s with a round trip of 300 ms.
 	connBacklogBytes = 32 << 20
 	nodeBacklogBytes = 128 << 20
+	// reserveBacklogBytes is for responses that find the node's backlog full. Those that wait never get it, so it is
+	// free again when the first stalled clients have been disconnected, however many others still wait.
+	reserveBacklogBytes = 2 * responseWeightMax
 	// connAllowanceBytes is how much of its backlog a connection may use although that of the node is full. It is
 	// enough for the usual values and events, and less than the kernel buffers for a socket.
 	connAllowanceBytes = 256 << 10
