@@ -71,6 +71,8 @@ type Copy struct {
 	// Leads reports whether the copy may serve clients at Epoch now. It reads a clock and sends no message. Check it before each write, and before and after
 	// each read: Cairn balances the load by the number of checks. It is false until Lead has returned, and on a follower.
 	Leads func() bool
+	// HasLease is like Leads, but does not count as a request. Use it for watchdogs and health checks.
+	HasLease func() bool
 	// Async is set if the leader acknowledges a write alone, after it has synced it and checked Leads again. Lead and Confirm still wait for a majority. A follower
 	// sets aside the records that a new leader lacks, and reports them in Status.SetAside.
 	Async bool

@@ -33,7 +33,8 @@ func TestStandbyOfDroppedGroupDoesNotAcknowledge(t *testing.T) {
 	members := []shard.Member{{Replica: 1, Voter: true, Endpoint: c.machines[0].config["listen"].(string)}, {Replica: 2, Voter: true}, {Replica: 3, Voter: true}}
 	copyOf := func(group, replica uint64) shard.Copy {
 		return shard.Copy{
-			GroupID: group, Replica: replica, Epoch: 1, History: 1, Leader: members[0], Members: members, Leads: func() bool { return true }, Notify: func() {},
+			GroupID: group, Replica: replica, Epoch: 1, History: 1, Leader: members[0], Members: members,
+			HasLease: func() bool { return true }, Notify: func() {},
 		}
 	}
 	led := make(chan error, 1) // Lead returns when a standby has acknowledged a commit

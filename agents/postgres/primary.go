@@ -41,7 +41,7 @@ type primary struct {
 
 // watchPrimary starts the task. It kills the server if that hangs or stays without a lease.
 func (in *instance) watchPrimary(c shard.Copy) *primary {
-	p := &primary{in: in, epoch: c.Epoch, leads: c.Leads, rule: quorumRule(c), quorumAt: time.Now()}
+	p := &primary{in: in, epoch: c.Epoch, leads: c.HasLease, rule: quorumRule(c), quorumAt: time.Now()}
 	p.members.Store(&c)
 	in.primary.Store(p)
 	in.observe(func(o *observation) { o.activity, o.Held.Position.Epoch = "leading", shard.Epoch(c.History) })

@@ -348,6 +348,7 @@ func (s *shardServer) goal(f leadership.Facts) shard.Copy {
 		Leads:  func() bool { return s.shard.entitled(s.p.n) == leader.Epoch },
 		Notify: func() { s.p.later(shardRetry, s.onStorageEnded) },
 	}
+	goal.HasLease = goal.Leads
 	for _, r := range f.Descriptor.Replicas {
 		inNew, inOld := desc.Votes(r.Role)
 		goal.Members = append(goal.Members, shard.Member{Replica: r.ReplicaId, Voter: inNew || inOld, Joining: inNew && !inOld, Leaving: inOld && !inNew})

@@ -66,21 +66,29 @@ type serving struct {
 
 // leads implements shard.Copy.Leads.
 func (s *Shards) leads(c *localCopy, epoch uint64) bool {
+	l := s.lease(c, epoch)
+	if l != nil {
+		l.CountRequests(c.id, 1)
+	}
+	return l != nil
+}
+
+// lease returns the lease under which a copy may serve at an epoch now, or nil.
+func (s *Shards) lease(c *localCopy, epoch uint64) *store.Lease {
 	v := c.serving.Load()
 	if v == nil || v.epoch != epoch {
-		return false
+		return nil
 	}
 	l := v.lease.Load()
 	if l == nil || !l.Valid() {
 		current, ok := s.store.Lease(c.id)
 		if !ok || current.Term() != v.term {
-			return false
+			return nil
 		}
 		l = &current
 		v.lease.Store(l)
 	}
-	l.CountRequests(c.id, 1)
-	return true
+	return l
 }
 
 // run takes the steps of a copy until none is left. It retries a failed step with backoff, or when the copy is woken.

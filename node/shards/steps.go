@@ -210,7 +210,8 @@ func (s *Shards) goal(c *localCopy, f leadership.Facts) (shard.Copy, error) {
 	goal := shard.Copy{
 		Group: c.groupName, ID: c.shard, Replica: uint64(f.Replica), Epoch: shard.Epoch(leader.GetEpoch()), History: leader.GetHistory(), Generation: d.Generation,
 		GroupID: d.KeyspaceId, Async: d.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC, Notify: func() { s.notify(c.group, c.shard) },
-		Leads: func() bool { return s.leads(c, leader.GetEpoch()) },
+		Leads:    func() bool { return s.leads(c, leader.GetEpoch()) },
+		HasLease: func() bool { return s.lease(c, leader.GetEpoch()) != nil },
 	}
 	for _, r := range d.Replicas {
 		m := s.member(c, r)

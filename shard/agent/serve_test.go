@@ -131,6 +131,9 @@ func (n *node) leads(want bool) {
 
 func TestCopyServesOnlyWithItsRight(t *testing.T) {
 	n, _ := leading(t)
+	if !n.db.led.Load().HasLease() { // it does not count as a request
+		t.Error("got false from HasLease, want true")
+	}
 	if loads := n.lend(now()).Loads; len(loads) != 1 || loads[0].Shard != 3 || loads[0].Requests != 1 {
 		t.Errorf("got loads %v, want one request of shard 3", loads)
 	}

@@ -100,8 +100,9 @@ func (a *server) SetPaused(ctx context.Context, req *agentpb.SetPausedRequest) (
 func (a *server) decode(m *agentpb.Copy) shard.Copy {
 	c := agentwire.DecodeCopy(m)
 	var requests atomic.Uint64
+	c.HasLease = func() bool { return c.ID < maxShards && a.file.holds(uint32(c.ID), uint64(c.Epoch)) }
 	c.Leads = func() bool {
-		leads := c.ID < maxShards && a.file.holds(uint32(c.ID), uint64(c.Epoch))
+		leads := c.HasLease()
 		if leads && requests.Add(1) == 1 {
 			a.mu.Lock()
 			a.requests[&requests] = c.ID

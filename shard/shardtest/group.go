@@ -99,6 +99,7 @@ func (g *group) goal(n *node) shard.Copy {
 		Epoch: epoch, History: uint64(epoch), Leader: g.leader.Member, Generation: g.generation,
 		Leads: func() bool { return leads && g.lease.Load() == uint64(epoch) }, Notify: func() {},
 	}
+	c.HasLease = c.Leads
 	for _, m := range g.members {
 		c.Members = append(c.Members, m.Member)
 	}
