@@ -230,6 +230,9 @@ func (m *Members) MayTakeReplicas() error {
 	return m.MayServe()
 }
 
+// IsFounding reports whether this node waits for the second voters of the cluster that it has founded.
+func (m *Members) IsFounding() bool { return m.founding.Load() }
+
 // AwaitService waits until MayServe returns nil, or ctx ends.
 func (m *Members) AwaitService(ctx context.Context) error { return m.fence.Await(ctx) }
 

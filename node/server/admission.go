@@ -82,9 +82,16 @@ func (s *Server) awaitService(ctx context.Context, method string) error {
 	if _, _, own := routeHint(ctx); own || ctx.Err() != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, fenceWait)
-	defer cancel()
-	return s.services.node().Members.AwaitService(ctx)
+	members := s.services.node().Members
+	await := func(patience time.Duration) error {
+		ctx, cancel := context.WithTimeout(ctx, patience)
+		defer cancel()
+		return members.AwaitService(ctx)
+	}
+	if err = await(fenceWait); err != nil && members.IsFounding() { // that is still part of joining
+		err = await(joinWait - fenceWait)
+	}
+	return err
 }
 
 // awaitMember returns nil once the node is in a cluster. Requests of clients and operators wait up to joinWait for a node that is joining. Other

@@ -66,6 +66,7 @@ type fakeNode struct {
 	healthAge    time.Duration
 	fence        atomic.Pointer[base.Fenced] // why clients must not be served; nil: they are
 	awaitService func(context.Context) error // nil: AwaitService does not wait
+	founding     bool
 
 	alarms      []*pb.AlarmMember
 	quota       int64
@@ -258,6 +259,7 @@ func (n *fakeNode) MayServe() error {
 	}
 	return nil
 }
+func (n *fakeNode) IsFounding() bool { return n.founding }
 func (n *fakeNode) AwaitService(ctx context.Context) error {
 	if n.awaitService != nil {
 		return n.awaitService(ctx)

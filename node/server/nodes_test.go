@@ -3,6 +3,7 @@ package server
 import (
 	"context"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/metadata"
@@ -90,6 +91,25 @@ func TestRequestsWaitForService(t *testing.T) {
 	if _, err := pb.NewMaintenanceClient(conn).Status(t.Context(), &pb.StatusRequest{}); err != nil {
 		t.Errorf("Status after that: got %v, want no error", err)
 	}
+}
+
+func TestRequestsWaitLongerForNewCluster(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := newFakeNode()
+		n.fence.Store(&base.Fenced{Reason: "n1 has just started"})
+		n.awaitService = func(ctx context.Context) error {
+			<-ctx.Done()
+			return n.MayServe()
+		}
+		s := newServer(t, n, Config{})
+		for founding, want := range map[bool]time.Duration{false: fenceWait, true: joinWait} {
+			n.founding = founding
+			start := time.Now()
+			if err := s.awaitService(t.Context(), pb.KV_Put_FullMethodName); err == nil || time.Since(start) != want {
+				t.Errorf("founding %t: got %v after %s, want an error after %s", founding, err, time.Since(start), want)
+			}
+		}
+	})
 }
 
 // TestFencedNode: a fenced node refuses clients with the reason, and still responds to other nodes and operators.

@@ -97,6 +97,8 @@ type Members interface {
 	// MayServe returns why clients must not be served now, or nil. AwaitService waits until it returns nil, or ctx ends.
 	MayServe() error
 	AwaitService(context.Context) error
+	// IsFounding reports whether the node does not serve because its new cluster has no second replicas yet.
+	IsFounding() bool
 }
 
 // Users keeps the users and roles of keyspaces, and those of the cluster. auth.Store implements it.
