@@ -22,11 +22,13 @@ import (
 const (
 	agentRole       = "cairn"
 	applicationName = "cairn-postgres"
-	// sessionOptions override settings of the database that would block or end the agent's sessions.
+	// sessionOptions override settings of the database that would block or end the agent's sessions, or would log
+	// their thousands of queries a minute.
 	sessionOptions = "dbname=postgres synchronous_commit=local statement_timeout=0 idle_session_timeout=0 default_transaction_read_only=off " +
 		"default_transaction_isolation='read committed' search_path=pg_catalog " +
 		"lock_timeout=0 role=none session_preload_libraries='' local_preload_libraries='' client_encoding=UTF8 " +
-		"standard_conforming_strings=on exit_on_error=off"
+		"standard_conforming_strings=on exit_on_error=off " +
+		"log_statement=none log_duration=off log_min_duration_statement=-1"
 )
 
 // connect opens a session on the local server. options are added to the connection string.

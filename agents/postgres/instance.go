@@ -102,6 +102,7 @@ const (
 	aboutDelay
 	aboutResumed
 	aboutRules
+	aboutStopped
 )
 
 // refusal is an error that ends a standby's task, which retries all other errors. Cairn records it, and calls Follow again or places the copy elsewhere.

@@ -10,7 +10,7 @@ import (
 	"syscall"
 )
 
-// measure keeps the size of the copy and the warnings about its files up to date, and its log bounded.
+// measure keeps the size of the copy and the warnings about its files and processes up to date, and its log bounded.
 func (in *instance) measure(ctx context.Context) {
 	for interval := tick; ; interval = min(2*interval, measureInterval) { // a new copy grows at first
 		bytes, unreadable, full := int64(0), "", ""
@@ -30,6 +30,7 @@ func (in *instance) measure(ctx context.Context) {
 				"move it away, or give it to the user %s",
 				unreadable, in.agent.superuser)
 		}
+		in.warn(aboutStopped, "%s", in.server.checkProcesses())
 		if err := in.server.rotateLog(); err != nil {
 			in.log.Warn("cannot rotate the server's log", "error", err)
 		}

@@ -145,11 +145,18 @@ func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	c := p.members.Load()
-	if c.Async || majorityStreams(*c, senders, func(replica uint64) string { return voterName(replica, c.Epoch) }) {
+	name := func(replica uint64) string { return voterName(replica, c.Epoch) }
+	quorate := c.Async || majorityStreams(*c, senders, name)
+	if quorate {
 		p.quorumAt = time.Now()
 		p.in.warn(aboutProblem, "")
 	} else if time.Since(p.quorumAt) > stuckAfter {
 		p.in.warn(aboutProblem, "commits wait, because too few standbys stream")
+	}
+	if !quorate && (!p.open.Load() || time.Since(p.quorumAt) > stuckAfter) && !p.in.state.Load().Paused {
+		if err := p.freeSenders(ctx, conn, *c, senders); err != nil {
+			return err
+		}
 	}
 	p.endStoppedSenders(senders)
 	before := p.in.status().Held.Position
@@ -157,6 +164,26 @@ func (p *primary) sample(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 	return p.checkWAL(ctx, conn, p.in.status().Held.Position != before)
+}
+
+// freeSenders ends just enough connections of backups and other consumers of WAL that each missing standby finds a free
+// WAL sender. It is only called while commits wait for those standbys.
+func (p *primary) freeSenders(ctx context.Context, conn *pgx.Conn, c shard.Copy, senders []sender) error {
+	var limit int
+	if err := conn.QueryRow(ctx, "select current_setting('max_wal_senders')::int").Scan(&limit); err != nil {
+		return err
+	}
+	others := slices.DeleteFunc(slices.Clone(senders), func(s sender) bool {
+		return strings.HasPrefix(s.Name, "cairn_") || s.Name == applicationName
+	})
+	slices.SortFunc(others, func(a, b sender) int { return b.PID - a.PID }) // usually the newest first
+	excess := len(others) + len(c.Members) - 1 - limit
+	for _, s := range others[:min(max(excess, 0), len(others))] {
+		p.in.log.Warn("ending a WAL sender, because the standbys need it: raise max_wal_senders",
+			"pid", s.PID, "application", s.Name)
+		readProcess(s.PID).terminate()
+	}
+	return nil
 }
 
 // reportFollowers updates the status of a primary. A standby has caught up if it has what the primary had at

@@ -67,6 +67,20 @@ func (s server) agentWaitsForLock() bool {
 	return slices.ContainsFunc(s.inspect(), func(p process) bool { return agentWaitsTitle.MatchString(p.title) })
 }
 
+// checkProcesses returns a warning about a stopped background process, or "". The server answers without its
+// checkpointer or its logger, until the WAL has filled the disk, or the log has filled its pipe.
+func (s server) checkProcesses() string {
+	if readProcess(s.readPIDFile().pid).isStopped() { // the watchdog has frozen the whole server, or it hangs
+		return ""
+	}
+	for _, p := range s.inspect() {
+		if p.state == "T" && !p.isSession() { // a tracer, whose state is t, stops a process only for moments
+			return fmt.Sprintf("the process %q is stopped: kill -CONT %d", p.title, p.pid)
+		}
+	}
+	return ""
+}
+
 // endClientSessions terminates all sessions except those of agents on other nodes and of replication.
 func (s server) endClientSessions() {
 	for _, p := range s.inspect() {

@@ -70,8 +70,8 @@ func (in *instance) connectFirst(ctx context.Context) (*pgx.Conn, error) {
 	return conn, err
 }
 
-// inspectStandby returns the position of a standby, or an error if it could not lead. restart reports that parameters
-// wait for a restart. If the server grants no session, they wait for the next promotion.
+// inspectStandby returns the position of a standby, or an error if it could not lead. restart is the result of
+// shouldRestart, and false if the server grants no session.
 func (in *instance) inspectStandby(ctx context.Context, local *session) (at shard.Position, restart bool, err error) {
 	soon, cancel := in.unlessLocked(ctx, queryTimeout)
 	defer cancel()
@@ -79,12 +79,11 @@ func (in *instance) inspectStandby(ctx context.Context, local *session) (at shar
 		_, err = local.get(soon)
 		return err == nil || errors.Is(err, errNotRunning), nil
 	})
-	var pending []string
 	if err == nil {
-		pending, err = pendingRestart(soon, local.conn)
-	}
-	if restart = len(pending) > 0 && !in.state.Load().Paused; err == nil {
 		err = checkConfigFiles(soon, local.conn)
+	}
+	if err == nil {
+		restart, err = in.shouldRestart(soon, local.conn)
 	}
 	if err == nil && !restart {
 		err = in.checkListening(soon, local.conn)
@@ -98,6 +97,27 @@ func (in *instance) inspectStandby(ctx context.Context, local *session) (at shar
 	}
 	end, err := in.finalPosition(ctx)
 	return end.Position, restart, err
+}
+
+// shouldRestart reports whether a standby restarts before its promotion. The shard has no primary at that time, and a
+// server may not start with new settings. So it restarts only for what a standby cannot apply earlier: lower
+// standbyLimits, and the settings of an adoption. Other parameters wait for the next hand-over.
+func (in *instance) shouldRestart(ctx context.Context, conn *pgx.Conn) (bool, error) {
+	st := in.state.Load()
+	if pending, err := pendingRestart(ctx, conn); err != nil || len(pending) == 0 || st.Paused {
+		return false, err
+	}
+	if obstacle, err := new(fileChecker).check(ctx, in, conn, nil); err != nil || obstacle != "" {
+		in.log.Warn("promoting the server without its pending restart", "obstacle", obstacle, "error", err)
+		return false, nil
+	}
+	if in.checkListening(ctx, conn) != nil { // it cannot lead as it is
+		return !conn.IsClosed(), nil
+	}
+	var onlyLimits bool
+	err := conn.QueryRow(ctx, "select coalesce(bool_and(source = 'command line'), false) from pg_settings where "+
+		sqlPrimaryNeedsRestart).Scan(&onlyLimits)
+	return err == nil && (onlyLimits || st.Adopted != 0 && st.Adopted == st.Attached), err
 }
 
 // restartForPromotion applies pending parameters. Without hot standby, the server also accepts standbyLimits

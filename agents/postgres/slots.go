@@ -23,14 +23,20 @@ const (
 	insufficientResources = "53" // class of SQLSTATE
 )
 
-// ensureSlots gives the primary exactly the physical slots for c's members.
-func ensureSlots(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
+// slotNames returns the physical slots that the primary c needs for the other members.
+func slotNames(c shard.Copy) []string {
 	names := []string{}
 	for _, m := range c.Members {
 		if m.Replica != c.Replica {
 			names = append(names, slotName(m.Replica))
 		}
 	}
+	return names
+}
+
+// ensureSlots gives the primary exactly the physical slots for c's members.
+func ensureSlots(ctx context.Context, conn *pgx.Conn, c shard.Copy) error {
+	names := slotNames(c)
 	if err := dropSlots(ctx, conn, "slot_name <> all($2)", names); err != nil {
 		return err
 	}
@@ -66,20 +72,28 @@ func dropSlots(ctx context.Context, conn *pgx.Conn, condition string, args ...an
 
 // repairSlots creates missing slots, and replaces those that have exceeded max_slot_wal_keep_size. Their standbys are cloned when they return.
 func (p *primary) repairSlots(ctx context.Context, conn *pgx.Conn) error {
-	var lost []string
-	if err := conn.QueryRow(ctx, "select array_agg(slot_name::text order by slot_name) from pg_replication_slots where wal_status = 'lost'").Scan(&lost); err != nil {
+	var lost, missing []string
+	if err := conn.QueryRow(ctx, `
+		select (select array_agg(slot_name::text order by slot_name)
+		        from pg_replication_slots where wal_status = 'lost'),
+		       (select array_agg(name) from unnest($1::text[]) name
+		        where name not in (select slot_name from pg_replication_slots))`,
+		slotNames(*p.members.Load())).Scan(&lost, &missing); err != nil {
 		return err
 	}
 	if len(lost) > 0 {
 		p.in.warn(aboutSlots, "the WAL of slot %s was removed, because it exceeded max_slot_wal_keep_size: a standby is cloned again, other consumers must resynchronize",
 			strings.Join(lost, ", "))
-	} else if !p.lacksSlots.Load() {
+	} else if len(missing) == 0 && !p.lacksSlots.Load() {
 		return nil
 	}
 	if !p.in.calls.TryAcquire(1) { // Confirm changes the slots too
 		return nil
 	}
 	defer p.in.calls.Release(1)
+	if len(missing) > 0 && !p.lacksSlots.Load() {
+		p.in.log.Warn("creating a slot again that was dropped, because a standby needs it", "slots", missing)
+	}
 	return errors.Join(dropSlots(ctx, conn, "wal_status = 'lost'"), p.ensureSlots(ctx, conn))
 }
 

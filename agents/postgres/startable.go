@@ -75,7 +75,7 @@ func (c *fileChecker) check(ctx context.Context, in *instance, conn *pgx.Conn, m
 		return "", err
 	}
 	rules, err := checkRules(ctx, conn)
-	return cmp.Or(c.rejection, rules, f.checkLibraries(in.server, c.libDir),
+	return cmp.Or(c.rejection, rules, in.server.checkInstallation(), f.checkLibraries(in.server, c.libDir),
 		f.checkTLS(in.server, in.agent.cfg.RequireTLS), f.checkReplication(members, userSlots)), err
 }
 
@@ -150,6 +150,19 @@ func checkRules(ctx context.Context, conn *pgx.Conn) (problem string, err error)
 		problem = "the server would not start: " + problem
 	}
 	return problem, err
+}
+
+// checkInstallation finds a removed program, and permissions of the data directory that the server refuses.
+func (s server) checkInstallation() string {
+	for _, program := range []string{"postgres", "pg_controldata"} {
+		if path := filepath.Join(s.bin, program); !exists(path) {
+			return fmt.Sprintf("the server would not start: %s is missing: install it again", path)
+		}
+	}
+	if info, err := os.Stat(s.data); err == nil && info.Mode()&0o027 != 0 {
+		return fmt.Sprintf("the server would not start: %s needs mode 0700 or 0750", s.data)
+	}
+	return ""
 }
 
 // checkLibraries looks for the libraries where the server would, unless it has a search path.

@@ -25,7 +25,7 @@ import (
 
 // riskTopics are the warnings that set shard.Status.AtRisk.
 var riskTopics = []topic{
-	aboutDisk, aboutSettings, aboutUnreadable, aboutPassword, aboutArchive, aboutPeers, aboutDifferences,
+	aboutDisk, aboutSettings, aboutUnreadable, aboutPassword, aboutArchive, aboutPeers, aboutDifferences, aboutStopped,
 }
 
 // inspector runs the checks beside the task of a copy. It has its own session, so a check that waits delays nothing.

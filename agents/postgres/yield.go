@@ -28,6 +28,7 @@ func (p *primary) prepareYield(ctx context.Context, to shard.Member) error {
 	if err := p.checkSuccessor(ctx, conn, successor, to); err != nil {
 		return err
 	}
+	p.in.server.signalAll("checkpointer", syscall.SIGCONT) // if it is stopped, the checkpoint would never end
 	archived, cancel := context.WithTimeout(ctx, archivePatience)
 	defer cancel()
 	_ = poll(archived, func() (bool, error) { return !p.in.server.archiving(), nil })
