@@ -64,6 +64,20 @@ func TestFailoverDoesNotRestartForSettings(t *testing.T) {
 	p.wantLog("restart before the promotion", 0)
 }
 
+func TestSettingsOfRolesDoNotReachTheAgents(t *testing.T) {
+	c := startCluster(t, nil)
+	old := c.primary()
+	old.exec("create role guest", "alter role cairn set role guest",
+		"alter role all set work_mem = 64", "alter role all set temp_file_limit = 0")
+	old.diverge()
+	old.kill()
+	c.successor(old).exec("insert into t values ('a')")
+	old.start()
+	c.awaitRows("a")
+	old.wantLog("msg=rewinding", 1)
+	old.wantLog("the rewind failed", 0)
+}
+
 func TestFaultsOutsideSQLAreNamed(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["log_statement"] = "all" })
 	p := c.primary()
@@ -71,6 +85,9 @@ func TestFaultsOutsideSQLAreNamed(t *testing.T) {
 	c.must(os.Chmod(next.path("pg/0/data"), 0o755))
 	c.awaitProblem("pg/0 on "+next.name+": cannot take over", "needs mode 0700")
 	c.must(os.Chmod(next.path("pg/0/data"), 0o750))
+	c.must(os.Chmod(next.path("pg/0"), 0o500))
+	c.awaitProblem("pg/0 on "+next.name+": cannot take over", "cannot write to")
+	c.must(os.Chmod(next.path("pg/0"), 0o700))
 
 	p.signal("postgres: checkpointer", syscall.SIGSTOP)
 	c.awaitProblem("pg/0 on "+p.name, "checkpointer", "kill -CONT")

@@ -7,6 +7,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -22,14 +23,33 @@ import (
 const (
 	agentRole       = "cairn"
 	applicationName = "cairn-postgres"
-	// sessionOptions override settings of the database that would block or end the agent's sessions, or would log
-	// their thousands of queries a minute.
-	sessionOptions = "dbname=postgres synchronous_commit=local statement_timeout=0 idle_session_timeout=0 default_transaction_read_only=off " +
-		"default_transaction_isolation='read committed' search_path=pg_catalog " +
-		"lock_timeout=0 role=none session_preload_libraries='' local_preload_libraries='' client_encoding=UTF8 " +
-		"standard_conforming_strings=on exit_on_error=off " +
-		"log_statement=none log_duration=off log_min_duration_statement=-1"
 )
+
+// sessionSettings override what an administrator may set for the server, a database or a role.
+var sessionSettings = []string{
+	// These would block or end a session.
+	"synchronous_commit=local", "statement_timeout=0", "lock_timeout=0", "idle_session_timeout=0",
+	"idle_in_transaction_session_timeout=0", "exit_on_error=off", "role=none", "session_preload_libraries=",
+	"local_preload_libraries=", "default_transaction_read_only=off", "default_transaction_isolation=read committed",
+	// These would make a query fail or slow, or change its meaning.
+	"work_mem=4MB", "temp_file_limit=-1", "jit=off", "max_parallel_workers_per_gather=0", "search_path=pg_catalog",
+	"client_encoding=UTF8", "standard_conforming_strings=on", "datestyle=ISO", "intervalstyle=postgres",
+	// These would log thousands of queries a minute.
+	"log_statement=none", "log_duration=off", "log_min_duration_statement=-1",
+}
+
+// sessionOptions returns sessionSettings as a part of a connection string.
+func (a *Agent) sessionOptions() string {
+	settings := sessionSettings
+	if a.major >= 17 { // a trigger on logins may fail
+		settings = append(slices.Clip(settings), "event_triggers=off", "transaction_timeout=0")
+	}
+	var options []string
+	for _, s := range settings {
+		options = append(options, "-c", strings.ReplaceAll(s, " ", `\ `))
+	}
+	return "options=" + quoteOption(strings.Join(options, " "))
+}
 
 // connect opens a session on the local server. options are added to the connection string.
 func (in *instance) connect(ctx context.Context, options ...string) (*pgx.Conn, error) {
@@ -41,8 +61,9 @@ func (in *instance) connect(ctx context.Context, options ...string) (*pgx.Conn, 
 		return nil, errors.New("the server has no Unix socket yet")
 	}
 	extra := " " + strings.Join(options, " ")
-	conn, err := in.agent.login(ctx, fmt.Sprintf("host=%s port=%d user=%s application_name=%s %s%s",
-		quoteOption(p.socketDir), p.port, quoteOption(in.agent.superuser), applicationName, sessionOptions, extra))
+	conn, err := in.agent.login(ctx, fmt.Sprintf("host=%s port=%d user=%s application_name=%s dbname=postgres %s%s",
+		quoteOption(p.socketDir), p.port, quoteOption(in.agent.superuser), applicationName,
+		in.agent.sessionOptions(), extra))
 	if errors.Is(err, syscall.ENOENT) || hasCode(err, invalidAuthorization) {
 		// The socket was deleted, or the superuser may not log in. The way of other agents may still be open.
 		if conn, err := in.agent.login(ctx, in.peerConninfo(in.agent.cfg.Listen, in.password())+extra); err == nil {
@@ -111,8 +132,8 @@ func (in *instance) connectWithLockTimeout(ctx context.Context) (*pgx.Conn, erro
 
 // peerConninfo returns the connection string for the agent's own sessions as agentRole.
 func (in *instance) peerConninfo(endpoint, password string) string {
-	return in.conninfo(endpoint, applicationName, os.DevNull) + " password=" + quoteOption(password) + " " +
-		sessionOptions
+	return in.conninfo(endpoint, applicationName, os.DevNull) + " password=" + quoteOption(password) +
+		" dbname=postgres " + in.agent.sessionOptions()
 }
 
 // conninfo returns the connection string for this shard's server on another node.

@@ -316,7 +316,7 @@ func (s *standby) rewind(ctx context.Context, at shard.Position) error {
 	files := readFiles(s.server)
 	if err = s.checkpointOwnTimeline(ctx, at.Epoch); err == nil {
 		err = s.runTool(ctx, "pg_rewind", "--target-pgdata", s.server.data,
-			"--source-server", s.toolConninfo(), "--no-ensure-shutdown")
+			"--source-server", s.toolConninfo()+" "+s.agent.sessionOptions(), "--no-ensure-shutdown")
 	}
 	s.forgetWritten()
 	if err := errors.Join(err, writeFiles(s.server, files), s.fetchConfig(ctx, s.server), s.server.markStandby()); err != nil {

@@ -115,8 +115,15 @@ func (i *inspector) checkAddress(ctx context.Context, conn *pgx.Conn) (string, e
 	return "", ctx.Err()
 }
 
-// checkVolumes finds a tablespace that is not mounted, and a disk without room for the WAL of a new timeline.
+// checkVolumes finds a directory that is read-only, a tablespace that is not mounted, and a disk without room for the
+// WAL of a new timeline.
 func (i *inspector) checkVolumes(context.Context, *pgx.Conn) (string, error) {
+	const writeOK = 2 // W_OK of access(2)
+	for _, dir := range []string{i.dir, i.server.data, i.server.path("pg_wal")} {
+		if err := syscall.Access(dir, writeOK); errors.Is(err, syscall.EACCES) || errors.Is(err, syscall.EROFS) {
+			return fmt.Sprintf("the user %s cannot write to %s: %v", i.agent.superuser, dir, err), nil
+		}
+	}
 	for _, l := range i.server.tablespaceLinks() {
 		if !exists(l.location) {
 			return fmt.Sprintf("the directory %s of a tablespace is missing: mount it", l.location), nil
