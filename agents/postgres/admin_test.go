@@ -78,6 +78,17 @@ func TestSettingsOfRolesDoNotReachTheAgents(t *testing.T) {
 	old.wantLog("the rewind failed", 0)
 }
 
+func TestSmartShutdownFailsHealthChecksAtOnce(t *testing.T) {
+	c := startCluster(t, func(m *machine) { m.config["unresponsive_after"] = "1h" })
+	p := c.primary()
+	for path, m := range map[string]*machine{"/primary": p, "/replica": c.others(p)[0]} {
+		session := m.session() // the shutdown waits for it
+		c.must(syscall.Kill(m.postmaster(), syscall.SIGTERM))
+		c.await("a failing "+path, func() error { return contains(fmt.Sprint(m.check(path)), "unresponsive") })
+		defer session.Close(t.Context())
+	}
+}
+
 func TestFaultsOutsideSQLAreNamed(t *testing.T) {
 	c := startCluster(t, func(m *machine) { m.parameters["log_statement"] = "all" })
 	p := c.primary()

@@ -45,7 +45,8 @@ func (in *instance) watchPostmaster(ctx context.Context) {
 }
 
 // awaitPostmaster waits for the answer to a probe. It counts ticks, so that a pause of the whole machine does not
-// count. A postmaster that works, as in a storm of connections, gets busyFactor times as long.
+// count. A postmaster that works, as in a storm of connections, gets busyFactor times as long, unless it shuts
+// down: then its work is to refuse clients.
 func (in *instance) awaitPostmaster(answered <-chan struct{}) (pid int, hung bool) {
 	before := readProcess(in.server.readPIDFile().pid)
 	for waited := time.Duration(0); waited < in.agent.cfg.UnresponsiveAfter; {
@@ -54,7 +55,8 @@ func (in *instance) awaitPostmaster(answered <-chan struct{}) (pid int, hung boo
 			return 0, false
 		case <-time.After(tick):
 		}
-		if now := readProcess(before.pid); now.state == "R" || now.work != before.work {
+		now := readProcess(before.pid)
+		if (now.state == "R" || now.work != before.work) && !in.server.isStopping() {
 			waited += tick / busyFactor
 		} else {
 			waited += tick

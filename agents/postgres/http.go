@@ -57,7 +57,7 @@ func (in *instance) report() Report {
 	switch p := in.primary.Load(); {
 	case st.Released:
 		r.State = "released"
-	case in.isHung():
+	case in.isHung(), (p != nil || o.streaming) && in.server.isStopping():
 		r.State = "unresponsive"
 	case p.serves():
 		r.State = "primary"

@@ -48,6 +48,9 @@ func (s server) readPIDFile() (p pidFile) {
 // running reports whether the postmaster is alive.
 func (s server) running() bool { return s.owns(s.readPIDFile().pid, s.realPath()) }
 
+// isStopping reports whether the postmaster shuts down. It then refuses logins, for as long as any session lasts.
+func (s server) isStopping() bool { return s.readPIDFile().status == "stopping" }
+
 // processes also finds the children of a postmaster that was killed, which may continue to commit.
 func (s server) processes() (pids []int) {
 	entries, _ := os.ReadDir("/proc") // always readable on Linux
