@@ -36,8 +36,8 @@ func (c *Client) CreateKeyspace(ctx context.Context, name string, single bool) (
 	return c.create(ctx, &clusterpb.CreateKeyspaceRequest{Name: name, Single: single})
 }
 
-// CreateShardGroup creates the shards of a database, and returns when they exist. If the group exists, the error has the
-// gRPC code AlreadyExists.
+// CreateShardGroup creates the shards of a database, and returns when they exist. If the group exists, the error has
+// the gRPC code AlreadyExists.
 //
 // Each shard starts with all its copies, so the cluster needs as many nodes with storage for the group, and a majority
 // of them must be running. The call waits for nodes that are just joining, and is otherwise refused. For a database on

@@ -275,7 +275,8 @@ func (n *Node) newMember() (*member, error) {
 		return nil, err
 	}
 	m.members, err = membership.New(membership.Config{
-		Address: n.cfg.Advertise, Version: n.cfg.Version, StoreDir: n.cfg.StoreDir, Clock: n.clock, OnServing: n.recordServing(m.events), OnFinal: n.fail,
+		Address: n.cfg.Advertise, Version: n.cfg.Version, StoreDir: n.cfg.StoreDir, Clock: n.clock,
+		OnServing: n.recordServing(m.events), OnFinal: n.fail,
 		Drain:    n.drainClients,
 		Database: m.shards, Events: m.events, Dial: n.dialMembers(), DialJoiner: membership.DialerWith(n.creds.ToJoiners()), Logger: log,
 	}, n.joiner, n.registry, n.disk, m.store, m.router, m.transport)

@@ -62,13 +62,15 @@ func (n *waitNotice) orStale(ctx context.Context, ask func(context.Context) erro
 		return ask(stale)
 	}
 	err := ask(ctx)
-	if _, silent := errors.AsType[*noResponse](err); silent || status.Code(err) != codes.Unavailable || ask(stale) != nil {
+	_, silent := errors.AsType[*noResponse](err)
+	if silent || status.Code(err) != codes.Unavailable || ask(stale) != nil {
 		return err
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.stale = true
-	fmt.Fprintf(n.w, "warning: the node at %s reaches no quorum, so this may be out of date: see cairn status\n", n.address)
+	fmt.Fprintf(n.w, "warning: the node at %s reaches no quorum, so this may be out of date: see cairn status\n",
+		n.address)
 	return nil
 }
 

@@ -169,7 +169,9 @@ func outage(ctx context.Context, cl clusterpb.ClusterClient, d *metapb.RangeDesc
 	if d.GetShard() == nil {
 		return ""
 	}
-	resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{Group: d.Shard.Group, First: desc.ShardNumber(d), Limit: 1})
+	resp, err := cl.ListShards(ctx, &clusterpb.ListShardsRequest{
+		Group: d.Shard.Group, First: desc.ShardNumber(d), Limit: 1,
+	})
 	if err != nil || toShardView(resp.Shards[0]).Leader != 0 {
 		return ""
 	}

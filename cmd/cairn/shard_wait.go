@@ -112,7 +112,8 @@ func (w *shardWait) poll(
 		select {
 		case <-time.After(shardPoll):
 		case <-ctx.Done():
-			return fmt.Errorf("%s is not ready yet: %s: see cairn shard show %[1]s", name, cmp.Or(w.reason, "no answer"))
+			return fmt.Errorf("%s is not ready yet: %s: see cairn shard show %[1]s",
+				name, cmp.Or(w.reason, "no answer"))
 		}
 	}
 }
@@ -126,7 +127,8 @@ func shardLack(st *clusterpb.ShardStatus) string {
 	case st.Descriptor_ == nil:
 		return "no node reports a copy"
 	case v.Leader == 0 && 2*len(st.Copies) <= len(v.Copies):
-		reasons = append(reasons, fmt.Sprintf("no majority: %d of %d copies are reachable", len(st.Copies), len(v.Copies)))
+		reasons = append(reasons,
+			fmt.Sprintf("no majority: %d of %d copies are reachable", len(st.Copies), len(v.Copies)))
 	case v.Leader == 0:
 		reasons = append(reasons, v.State)
 	}

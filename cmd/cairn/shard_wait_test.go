@@ -42,7 +42,9 @@ func (stuckShard) TransferRange(
 
 func TestShardWaitReportsItsReasonOnce(t *testing.T) {
 	for want, wait := range map[string]func(context.Context, *shardWait) error{
-		"waiting for orders/0: db2: disk full (0 of 1 shards are ready)\n": func(ctx context.Context, w *shardWait) error {
+		"waiting for orders/0: db2: disk full (0 of 1 shards are ready)\n": func(
+			ctx context.Context, w *shardWait,
+		) error {
 			return w.complete(ctx, "orders")
 		},
 		"waiting for orders/0: db2: disk full\n": func(ctx context.Context, w *shardWait) error {

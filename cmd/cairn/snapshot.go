@@ -238,7 +238,9 @@ configuration documents: create them again.`,
 	}
 	cfg := maintenance.RestoreConfig{}
 	c.Flags().StringVar(&cfg.Dir, "store", "", "`DIR` of the new store, which must be empty or not exist (required)")
-	c.Flags().Int64Var(&cfg.BumpRevision, "bump-revision", 0, "increase the revisions by `N` (in sharded and converted keyspaces: at least to the current time), to exceed all that clients of the old cluster have seen; requires --mark-compacted")
+	c.Flags().Int64Var(&cfg.BumpRevision, "bump-revision", 0,
+		"increase the revisions by `N` (in sharded and converted keyspaces: at least to the current time), "+
+			"to exceed all that clients of the old cluster have seen; requires --mark-compacted")
 	c.Flags().BoolVar(&cfg.MarkCompacted, "mark-compacted", false, "mark all history as compacted, so that watches from older revisions fail instead of missing changes")
 	_ = c.MarkFlagRequired("store") // the flag was defined above
 	output := addOutput(c)

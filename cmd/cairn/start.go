@@ -234,7 +234,8 @@ func (f *startFlags) config(e env) (node.Config, error) {
 		StoreDir: f.store, Name: f.name, Listen: f.listen, Advertise: f.advertise, Join: f.join, BootstrapExpect: f.expect,
 		ReplaceLost: f.replaceLost, ListenKeyspace: f.listenKeyspace, SplitBytes: f.splitBytes, SplitQPS: f.splitQPS, QuotaBytes: max(f.quota, 0),
 		WatchProgressInterval: f.watchProgress, SupportInterval: f.supportInterval, SupportDuration: f.supportDuration, Retention: keep,
-		Locality: locality, Attributes: f.attributes, Shards: agents, Receivers: files, UnsafeTesting: f.unsafeTesting, Version: version, Logger: logger,
+		Locality: locality, Attributes: f.attributes, Shards: agents, Receivers: files,
+		UnsafeTesting: f.unsafeTesting, Version: version, Logger: logger,
 	}
 	cfg.Tracing = tracing.FromEnvironment(e.getenv, f.otlpEndpoint)
 	cfg.Security = f.security

@@ -39,7 +39,8 @@ func TestTokenLastsWhileItIsUsed(t *testing.T) {
 	login := func() Call {
 		now = now.Add(time.Second) // tokens of the same second are equal
 		call := callOf("", get)
-		call.Caller, call.Token = caller.Caller{}, newToken(n1.cfg.Guard.rules.Load().user(base.KeyspaceDefault, "app"), now)
+		app := n1.cfg.Guard.rules.Load().user(base.KeyspaceDefault, "app")
+		call.Caller, call.Token = caller.Caller{}, newToken(app, now)
 		return call
 	}
 	check := func(what string, s *Store, call Call, want error) {

@@ -31,7 +31,8 @@ func TestIdleConnectionsLeaveFilesForStoreAndPeers(t *testing.T) {
 	c.eventually(time.Minute, func() error { return put("") })
 
 	const settings = "\x00\x00\x00\x04\x00\x00\x00\x00\x00"
-	for _, greeting := range []string{"", http2.ClientPreface + settings, "GET /version HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"} {
+	greetings := []string{"", http2.ClientPreface + settings, "GET /version HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n"}
+	for _, greeting := range greetings {
 		for range 600 {
 			conn, err := net.DialTimeout("tcp", limited.addr, 10*time.Second)
 			mustDo(t, err)

@@ -31,7 +31,8 @@ func (m *Members) awaitSecondVoters(ctx context.Context) error {
 		for m.lacksSecondVoter(ctx, ks) {
 			if time.Now().After(deadline) {
 				return &base.Fenced{Reason: fmt.Sprintf(
-					"the cluster is new, and only one node has a replica of %s: start the other nodes that created it, "+
+					"the cluster is new, and only one node has a replica of %s: "+
+						"start the other nodes that created it, "+
 						"or restart this node without --bootstrap-expect to serve without redundancy", ks)}
 			}
 			select {
@@ -45,7 +46,8 @@ func (m *Members) awaitSecondVoters(ctx context.Context) error {
 	return nil
 }
 
-// foundedWithOthers reports whether this node is one of several founders. After a restart it goes by --bootstrap-expect.
+// foundedWithOthers reports whether this node is one of several founders. After a restart it goes by
+// --bootstrap-expect.
 func (j *Joiner) foundedWithOthers() (bool, error) {
 	consent, err := j.cfg.Store.Consent()
 	if err != nil || consent == nil {

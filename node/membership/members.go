@@ -102,7 +102,9 @@ var (
 )
 
 // New returns the members of the cluster that j has joined. Start runs them, and Run announces this node.
-func New(cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt *router.Router, t *transport.GRPC) (*Members, error) {
+func New(
+	cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt *router.Router, t *transport.GRPC,
+) (*Members, error) {
 	m := &Members{Registry: reg, cfg: cfg, joiner: j, disk: d, store: s, router: rt, sysChanged: make(chan struct{}, 1)}
 	m.transport, m.nodesChanged = t, make(chan struct{}, 1)
 	m.ctx, m.cancel = context.WithCancel(context.Background())
@@ -110,7 +112,8 @@ func New(cfg Config, j *Joiner, reg *Registry, d *store.Disk, s *store.Store, rt
 	m.fence = NewFence(FenceConfig{Node: d.Node(), Epoch: d.Identity().Epoch, Host: m, Logger: cfg.Logger})
 	var err error
 	m.registrar, err = NewRegistrar(RegistrarConfig{
-		Cluster: rt, Identity: d.Identity, Version: cfg.Version, Dial: cfg.DialJoiner, UnixMicros: cfg.Clock.UnixMicros, Logger: cfg.Logger,
+		Cluster: rt, Identity: d.Identity, Version: cfg.Version, Dial: cfg.DialJoiner,
+		UnixMicros: cfg.Clock.UnixMicros, Logger: cfg.Logger,
 	})
 	if err != nil {
 		return nil, err

@@ -34,7 +34,8 @@ func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspac
 	}
 	own := &metapb.PolicyRecord{Placement: req.Placement}
 	want := int(policy.Keyspace(base.FirstFreeID, own, policy.Of(stored, 0)).Placement.Replicas)
-	for deadline := time.Now().Add(nodesPatience); ; { // this node may have just joined, and not have heard of the others
+	// This node may have just joined, and not have heard of the others.
+	for deadline := time.Now().Add(nodesPatience); ; {
 		up, down := m.cfg.Nodes(ctx, req.Name, want)
 		members, voters := slices.Concat(up, down), want
 		if len(members) < want && req.ShardGroup == nil {
@@ -57,8 +58,9 @@ func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspac
 	}
 }
 
-// initialRanges returns up to createPage initial descriptors of a keyspace, starting with shard first. Every node derives the same ones. The copies of shards
-// rotate over the nodes, so that all nodes get the same number, and each pair of nodes shares some.
+// initialRanges returns up to createPage initial descriptors of a keyspace, starting with shard first. Every node
+// derives the same ones. The copies of shards rotate over the nodes, so that all nodes get the same number, and each
+// pair of nodes shares some.
 func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDescriptor) {
 	g := rec.ShardGroup
 	if g == nil {

@@ -169,8 +169,10 @@ func TestCreateFindDrop(t *testing.T) {
 		t.Errorf("created replicas: got %d, want %d", n, replicas)
 	}
 	one, err := f.keyspaces(2).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "config", Single: true})
-	if err != nil || base.KeyspaceID(one.KeyspaceId).Splits() || len(one.First.Replicas) != 2 || one.KeyspaceId == rec.KeyspaceId {
-		t.Errorf("Create on a cluster of 2 nodes: got %v, error %v; want a single keyspace with its own id and 2 replicas", one, err)
+	if err != nil || base.KeyspaceID(one.KeyspaceId).Splits() || len(one.First.Replicas) != 2 ||
+		one.KeyspaceId == rec.KeyspaceId {
+		t.Errorf("Create on 2 nodes: got %v, error %v; want a single keyspace with its own id and 2 replicas",
+			one, err)
 	}
 	if _, err := f.keyspaces(4).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "shards"}); code(err) != codes.AlreadyExists {
 		t.Errorf("Create for an existing name: got error %v, want %s", err, codes.AlreadyExists)
@@ -425,7 +427,9 @@ func TestRangesStartWithTheVotersOfTheirPolicy(t *testing.T) {
 		for group, want := range map[*metapb.ShardGroup]int{{Shards: 4}: c.group, nil: c.keyspace} {
 			synctest.Test(t, func(t *testing.T) {
 				f, txn := newFakeCluster(), systable.Txn{}
-				txn.PutMessage(systable.PolicyKey(0), &metapb.PolicyRecord{Placement: &metapb.PlacementPolicy{Replicas: c.policy}})
+				txn.PutMessage(systable.PolicyKey(0), &metapb.PolicyRecord{
+					Placement: &metapb.PlacementPolicy{Replicas: c.policy},
+				})
 				_, err := txn.Commit(t.Context(), f)
 				must(t, err)
 				rec, err := f.keyspacesWithDown(c.up, c.down).Create(t.Context(), &clusterpb.CreateKeyspaceRequest{
@@ -484,7 +488,9 @@ type stalledNode struct {
 	node base.NodeID
 }
 
-func (c stalledNode) CreateReplicas(ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int) error {
+func (c stalledNode) CreateReplicas(
+	ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int,
+) error {
 	if node == c.node {
 		<-ctx.Done()
 		return ctx.Err()

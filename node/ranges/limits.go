@@ -61,7 +61,8 @@ const (
 	// createGrace is how long the creation of ranges waits for the remaining nodes after a majority has its replicas.
 	// A healthy node needs a sync; one with a stalled disk must not use up the client's time.
 	createGrace = time.Second
-	// nodesPatience is how long the creation of a keyspace waits for a majority of its nodes: long enough to connect to nodes that have just started.
+	// nodesPatience is how long the creation of a keyspace waits for a majority of its nodes: long enough to connect to
+	// nodes that have just started.
 	nodesPatience = 5 * time.Second
 	// dropsAtOnce limits the replicas of a keyspace that a node drops at once. They share syncs.
 	dropsAtOnce = 64

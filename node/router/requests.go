@@ -97,7 +97,9 @@ func (s *requestStream) exchange(ctx context.Context, id base.RangeID, kind rang
 	if t, ok := ctx.Deadline(); ok {
 		timeout = max(0, time.Until(t))
 	}
-	c, err := s.start(&rangepb.Request{RangeId: uint64(id), Kind: kind, Body: body, Traceparent: span.Parent()}, timeout)
+	c, err := s.start(&rangepb.Request{
+		RangeId: uint64(id), Kind: kind, Body: body, Traceparent: span.Parent(),
+	}, timeout)
 	if err != nil {
 		return false, err
 	}

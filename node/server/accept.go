@@ -79,7 +79,9 @@ func newDoorway(a Acceptor, logger *slog.Logger) doorway {
 func (d doorway) accept(
 	ctx context.Context, raw net.Conn, slot *openfiles.Slot, first protocol,
 ) (handed net.Conn, _ protocol, err error) {
-	a := &accepted{Conn: raw, caller: caller.Caller{Kind: caller.Insecure, Address: raw.RemoteAddr().String()}, slot: slot}
+	a := &accepted{
+		Conn: raw, caller: caller.Caller{Kind: caller.Insecure, Address: raw.RemoteAddr().String()}, slot: slot,
+	}
 	handed = raw
 	_, local := raw.(*net.UnixConn)
 	switch {
@@ -133,7 +135,9 @@ func (d doorway) take(handed net.Conn) *accepted {
 		return a.(*accepted)
 	}
 	if d.acceptor == nil {
-		return &accepted{Conn: handed, caller: caller.Caller{Kind: caller.Insecure, Address: handed.RemoteAddr().String()}}
+		return &accepted{
+			Conn: handed, caller: caller.Caller{Kind: caller.Insecure, Address: handed.RemoteAddr().String()},
+		}
 	}
 	return &accepted{Conn: handed} // the gateway's connection within the process
 }

@@ -184,7 +184,9 @@ func (s *Server) answer(ctx context.Context, req any, info *grpc.UnaryServerInfo
 }
 
 // handle runs the handler of an admitted call, and checks that the caller may see the response.
-func (s *Server) handle(ctx context.Context, pass *auth.Pass, room *reservation, handler grpc.UnaryHandler) (any, error) {
+func (s *Server) handle(
+	ctx context.Context, pass *auth.Pass, room *reservation, handler grpc.UnaryHandler,
+) (any, error) {
 	method, req := pass.Method.Name, pass.Request
 	if clientRequest(method) {
 		if err := s.checkLeader(ctx, req); err != nil {

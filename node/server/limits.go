@@ -10,8 +10,8 @@ const (
 	slowCallInterval = 10 * time.Second
 	// bundlePartBytes keeps the messages of a debug bundle far below gRPC's limit.
 	bundlePartBytes = 256 << 10
-	// serverBufferBytes is the size of a connection's write buffer. In BenchmarkPut of node/server, with 256 clients on 8 connections and two
-	// cores, 128 KiB was 4 % faster than gRPC's 32 KiB. 64 KiB is a compromise with memory usage.
+	// serverBufferBytes is the size of a connection's write buffer. In BenchmarkPut of node/server, with 256 clients on
+	// 8 connections and two cores, 128 KiB was 4 % faster than gRPC's 32 KiB. 64 KiB is a compromise with memory usage.
 	serverBufferBytes = 64 << 10
 	// serverStreams limits the concurrent streams of a connection. etcd has no limit.
 	serverStreams = 1 << 14

@@ -45,7 +45,8 @@ type reservationKey struct{}
 
 var errResponseDropped = &base.Ambiguous{Cause: errors.New("too many responses wait for their clients to read them")}
 
-// newReservation returns an empty reservation for a call. The methods of operators and nodes, and backups, have no limit.
+// newReservation returns an empty reservation for a call. The methods of operators and nodes, and backups, have no
+// limit.
 func (s *Server) newReservation(ctx context.Context, method string) reservation {
 	if !clientRequest(method) || method == pb.Maintenance_Snapshot_FullMethodName {
 		return reservation{}

@@ -38,7 +38,8 @@ type account struct {
 
 // accounts returns those against which a connection counts, if the process may open a number of files.
 func (id identity) accounts(raw net.Conn, files int) []account {
-	own, clients := account{id.String(), min(maxConnections, files/accountShare)}, account{"all clients", files / openfiles.ClientsShare}
+	own := account{id.String(), min(maxConnections, files/accountShare)}
+	clients := account{"all clients", files / openfiles.ClientsShare}
 	switch id.Kind {
 	case caller.Node:
 		return []account{{own.name, math.MaxInt}}

@@ -66,7 +66,8 @@ func TestQueuesOfAllStreamsAreLimited(t *testing.T) {
 			}
 		}
 		if want := []base.Revision{1, 2, 3}; !slices.Equal(received, want) || len(to.ended) > 0 {
-			t.Errorf("the stream that reads got %v, and ended %d times; want %v, and no end", received, len(to.ended), want)
+			t.Errorf("the stream that reads got %v, and ended %d times; want %v, and no end",
+				received, len(to.ended), want)
 		}
 	})
 }
