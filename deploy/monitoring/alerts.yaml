@@ -109,7 +109,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The next failover of {{ $labels.group }} would fail or do harm. cairn status names the cause on {{ $labels.instance }}."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/postgres-reference.md#could-a-standby-take-over
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-failover-is-at-risk
       - alert: CairnLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[10m]) > 3
         labels: {severity: warning}

@@ -198,12 +198,20 @@ func TestVerbsWithoutQuorumSayWhatTheyWaitFor(t *testing.T) {
 	})
 	var wg sync.WaitGroup
 	for _, args := range [][]string{
-		{"snapshot", "save", filepath.Join(t.TempDir(), "x.snap")}, {"keyspace", "create", "x", "--single"}, {"node", "cordon", id}, {"op", "ls"}, {"policy", "show"},
+		{"snapshot", "save", filepath.Join(t.TempDir(), "x.snap")}, {"keyspace", "create", "x", "--single"},
+		{"node", "cordon", id},
 	} {
 		wg.Go(func() {
 			_, err := run(8*time.Second, append(args, "--host", n1.addr)...)
 			if err == nil || !strings.Contains(err.Error(), "r3 (sys)") || !strings.Contains(err.Error(), "no leader; reachable ") {
 				t.Errorf("%s does not say what it waits for: %v", args, err)
+			}
+		})
+	}
+	for _, args := range [][]string{{"op", "ls"}, {"policy", "show"}} {
+		wg.Go(func() {
+			if _, err := run(8*time.Second, append(args, "--host", n1.addr)...); err != nil {
+				t.Errorf("%s needs no quorum, but failed: %v", args, err)
 			}
 		})
 	}
