@@ -113,5 +113,7 @@ func (in *instance) held(ctx context.Context) (shard.Held, error) {
 	if err != nil {
 		return shard.Held{}, err
 	}
-	return shard.Held{Position: end.Position, Whole: true, History: uint64(end.Epoch), LeadDelay: in.leadDelay(end)}, nil
+	return shard.Held{
+		Position: end.Position, Whole: true, History: uint64(end.Epoch), LeadDelay: in.leadDelay(end),
+	}, nil
 }

@@ -135,7 +135,8 @@ func majorityStreams(c shard.Copy, senders []sender, name func(replica uint64) s
 	}) == 1
 }
 
-// barrier commits a record, waits until a majority of c's members has it, and returns its LSN. The commit itself waits for no standby: see sessionSettings.
+// barrier commits a record, waits until a majority of c's members has it, and returns its LSN. The commit itself
+// waits for no standby: see sessionSettings.
 func barrier(ctx context.Context, conn *pgx.Conn, c shard.Copy) (lsn uint64, err error) {
 	if err := conn.QueryRow(ctx, "select (pg_logical_emit_message(true, 'cairn', $1::text) - '0/0')::int8", fmt.Sprint("epoch ", c.Epoch)).Scan(&lsn); err != nil {
 		return 0, err

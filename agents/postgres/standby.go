@@ -111,7 +111,8 @@ func (s *standby) step(ctx context.Context) error {
 			return err
 		}
 		if s.isHung() {
-			return errors.Join(errors.New("the server accepts no connections"), s.stop(ctx, "it accepts no connections"))
+			stopErr := s.stop(ctx, "it accepts no connections")
+			return errors.Join(errors.New("the server accepts no connections"), stopErr)
 		}
 		if s.sample(ctx) {
 			return s.onStreaming(ctx)
