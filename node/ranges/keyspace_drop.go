@@ -2,7 +2,9 @@ package ranges
 
 import (
 	"context"
+	"slices"
 	"sync"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
@@ -20,6 +22,12 @@ import (
 	"github.com/cairndb/cairn/node/systable"
 )
 
+// drop is what the ranges of one attempt to drop a keyspace share.
+type drop struct {
+	writeTombstone func() error
+	slow           sync.Map // its keys are the nodes that have missed majorityGrace
+}
+
 // Drop deletes a keyspace with all data, and returns the number of its ranges. Active requests to it end with an ambiguous result. Nodes that are down
 // delete their replicas when they return.
 //
@@ -35,13 +43,13 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	}
 	ks := base.KeyspaceID(rec.KeyspaceId)
 	gone := map[uint64]bool{}
-	writeTombstone := sync.OnceValue(func() error {
+	run := &drop{writeTombstone: sync.OnceValue(func() error {
 		var t systable.Txn
 		t.Put(systable.TombstoneKey(ks), []byte(name))
 		_, err := t.Commit(ctx, m.cfg.Cluster)
 		return err
-	})
-	if err := m.dropIndexed(ctx, ks, gone, writeTombstone); err != nil {
+	})}
+	if err := m.dropIndexed(ctx, ks, gone, run); err != nil {
 		return len(gone), err
 	}
 	for first := 0; first < rangeCount(rec.KeyspaceRecord); first += createPage {
@@ -49,12 +57,12 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 			if gone[d.RangeId] {
 				continue
 			}
-			if err := m.endReplicas(ctx, d, writeTombstone); err != nil { // never published, or deleted by an earlier attempt
+			if err := m.endReplicas(ctx, d, run); err != nil { // never published, or deleted by an earlier attempt
 				return len(gone), err
 			}
 		}
 	}
-	if err := m.dropIndexed(ctx, ks, gone, writeTombstone); err != nil { // those may have been published meanwhile
+	if err := m.dropIndexed(ctx, ks, gone, run); err != nil { // those may have been published meanwhile
 		return len(gone), err
 	}
 	var t systable.Txn
@@ -70,7 +78,7 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 
 // dropIndexed deletes the replicas and the index entries of a keyspace until the index lists none, and adds the ranges to gone. An entry stays until the
 // tombstone is written, if one is needed, so that an interrupted drop does not forget it.
-func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone map[uint64]bool, writeTombstone func() error) error {
+func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone map[uint64]bool, run *drop) error {
 	for {
 		ds, err := m.indexed(ctx, ks)
 		if err != nil {
@@ -84,7 +92,7 @@ func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone ma
 		for _, d := range ds {
 			gone[d.RangeId] = true
 			all.Go(func() error {
-				if err := m.endReplicas(ctx, d, writeTombstone); err != nil {
+				if err := m.endReplicas(ctx, d, run); err != nil {
 					return err
 				}
 				return m.unpublish(ctx, d)
@@ -118,20 +126,47 @@ func (m *Keyspaces) markDropping(ctx context.Context, name string) (*stored, err
 	}
 }
 
-// endReplicas deletes the replicas of a range on all reachable nodes. It calls writeTombstone if the others are enough to elect a leader.
-func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, writeTombstone func() error) error {
-	var removed sync.Map
-	for _, err := range onEachReplica(d, func(n base.NodeID) error {
-		err := m.cfg.Cluster.RemoveReplica(ctx, n, d)
-		if err == nil {
-			removed.Store(n, true)
-		}
-		return err
-	}) {
-		m.cfg.Logger.Info("cannot remove a replica of a dropped range now; its node removes it later", "range", desc.Format(d), "error", err)
+// endReplicas deletes the replicas of a range on all reachable nodes, and writes the tombstone if the others are enough
+// to elect a leader. Once they are not, it waits at most majorityGrace, and not for a node that was slow before.
+func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, run *drop) error {
+	calls, cancel := context.WithCancel(ctx)
+	defer cancel()
+	left, answers := map[base.NodeID]error{}, make(chan nodeAnswer, len(d.Replicas))
+	for _, r := range d.Replicas {
+		n := base.NodeID(r.NodeId)
+		left[n] = errPending
+		go func() { answers <- nodeAnswer{n, m.cfg.Cluster.RemoveReplica(calls, n, d)} }()
 	}
-	if desc.HasQuorum(d, func(n base.NodeID) bool { _, ok := removed.Load(n); return !ok }) {
-		return writeTombstone()
+	survives := func() bool { return desc.HasQuorum(d, func(n base.NodeID) bool { return left[n] != nil }) }
+	isAwaited := func(r *metapb.Replica) bool {
+		_, slow := run.slow.Load(base.NodeID(r.NodeId))
+		return left[base.NodeID(r.NodeId)] == errPending && (!slow || survives())
+	}
+	var grace <-chan time.Time
+	for slices.ContainsFunc(d.Replicas, isAwaited) {
+		if grace == nil && !survives() {
+			grace = time.After(majorityGrace)
+		}
+		select {
+		case a := <-answers:
+			left[a.node] = a.err
+		case <-grace:
+			for n, err := range left {
+				if err == errPending {
+					run.slow.Store(n, true)
+				}
+			}
+		}
+	}
+	unanswered := false
+	for n, err := range left {
+		if unanswered = unanswered || err == errPending; err != nil {
+			m.cfg.Logger.Info("cannot remove a replica of a dropped range now; its node removes it later",
+				"range", desc.Format(d), "node", n, "error", err)
+		}
+	}
+	if survives() || unanswered { // a slow node keeps its connections, so nothing else would wake its replica
+		return run.writeTombstone()
 	}
 	return nil
 }

@@ -96,8 +96,8 @@ func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDe
 	return out
 }
 
-// placement is a node's answer to the request to create its replicas.
-type placement struct {
+// nodeAnswer is a node's answer to the request to create or remove replicas.
+type nodeAnswer struct {
 	node base.NodeID
 	err  error
 }
@@ -106,11 +106,11 @@ type placement struct {
 var errPending = errors.New("no answer yet")
 
 // placeReplicas creates the replicas of initialRanges, and returns when a majority of each range exists. It gives
-// slower nodes createGrace more, because a replica that is missing costs a snapshot.
+// slower nodes majorityGrace more, because a replica that is missing costs a snapshot.
 func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecord, first int) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	ranges, latest, answers := initialRanges(rec, first), map[base.NodeID]error{}, make(chan placement)
+	ranges, latest, answers := initialRanges(rec, first), map[base.NodeID]error{}, make(chan nodeAnswer)
 	for _, d := range ranges {
 		for _, r := range d.Replicas {
 			latest[base.NodeID(r.NodeId)] = errPending
@@ -126,7 +126,7 @@ func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecor
 	}
 	var grace <-chan time.Time
 	for {
-		var a placement
+		var a nodeAnswer
 		select {
 		case a = <-answers:
 			latest[a.node] = a.err
@@ -139,7 +139,7 @@ func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecor
 		case placed && !slices.Contains(slices.Collect(maps.Values(latest)), errPending):
 			return nil
 		case placed && grace == nil:
-			grace = time.After(createGrace)
+			grace = time.After(majorityGrace)
 		case !allHaveQuorum(func(err error) bool { return err == nil || err == errPending || isUnanswered(err) }):
 			return a.err // this answer has made a majority impossible
 		}
@@ -149,12 +149,12 @@ func (m *Keyspaces) placeReplicas(ctx context.Context, rec *metapb.KeyspaceRecor
 // placeOn asks a node to create its replicas, and sends each answer. It asks again while the node cannot be reached,
 // because it may have just joined.
 func (m *Keyspaces) placeOn(
-	ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int, answers chan<- placement,
+	ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int, answers chan<- nodeAnswer,
 ) {
 	for {
 		err := m.cfg.Cluster.CreateReplicas(ctx, node, rec, first)
 		select {
-		case answers <- placement{node, err}:
+		case answers <- nodeAnswer{node, err}:
 		case <-ctx.Done():
 			return
 		}

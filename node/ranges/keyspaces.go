@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"log/slog"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -276,15 +275,6 @@ func pause(ctx context.Context) error {
 	case <-ctx.Done():
 		return status.FromContextError(ctx.Err()).Err()
 	}
-}
-
-// onEachReplica calls f in parallel for all nodes with a replica of d, and returns the errors.
-func onEachReplica(d *metapb.RangeDescriptor, f func(base.NodeID) error) (errs []error) {
-	var nodes []base.NodeID
-	for _, r := range d.Replicas {
-		nodes = append(nodes, base.NodeID(r.NodeId))
-	}
-	return slices.DeleteFunc(inParallel(nodes, f), func(err error) bool { return err == nil })
 }
 
 // inParallel calls f in parallel, and returns the results in the order of the nodes.

@@ -482,7 +482,7 @@ func TestDropDeletesPolicy(t *testing.T) {
 	}
 }
 
-// stalledNode is a cluster in which one node never finishes creating replicas.
+// stalledNode is a cluster in which one node never finishes creating or removing replicas.
 type stalledNode struct {
 	*fakeCluster
 	node base.NodeID
@@ -498,8 +498,16 @@ func (c stalledNode) CreateReplicas(
 	return c.fakeCluster.CreateReplicas(ctx, node, rec, first)
 }
 
-func TestCreateDoesNotWaitForStalledNode(t *testing.T) {
-	for _, group := range []*metapb.ShardGroup{nil, {Shards: 10}} {
+func (c stalledNode) RemoveReplica(ctx context.Context, node base.NodeID, d *metapb.RangeDescriptor) error {
+	if node == c.node {
+		<-ctx.Done()
+		return ctx.Err()
+	}
+	return c.fakeCluster.RemoveReplica(ctx, node, d)
+}
+
+func TestCreateAndDropDoNotWaitForStalledNode(t *testing.T) {
+	for _, group := range []*metapb.ShardGroup{nil, {Shards: 20 * dropsAtOnce}} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFakeCluster()
 			m := f.keyspaces(5)
@@ -508,7 +516,14 @@ func TestCreateDoesNotWaitForStalledNode(t *testing.T) {
 			defer cancel()
 			_, err := m.Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: group})
 			if err := errors.Join(err, ctx.Err()); err != nil {
-				t.Errorf("shard group %v: got error %v, want none", group, err)
+				t.Fatalf("Create with shard group %v: got error %v, want none", group, err)
+			}
+			_, err = m.Drop(ctx, "orders")
+			if err := errors.Join(err, ctx.Err()); err != nil {
+				t.Fatalf("Drop with shard group %v: got error %v, want none", group, err)
+			}
+			if tombstones, err := systable.Tombstones(ctx, f); err != nil || len(tombstones) != 1 {
+				t.Errorf("got tombstones %v, error %v; want one for the replicas that are left", tombstones, err)
 			}
 		})
 	}

@@ -58,9 +58,9 @@ const (
 	// createPage is the number of shards that are created together (see nodepb.CreateReplicasRequest). It keeps each call far below base.RequestTimeout, and
 	// limits the concurrent elections.
 	createPage = 1000
-	// createGrace is how long the creation of ranges waits for the remaining nodes after a majority has its replicas.
-	// A healthy node needs a sync; one with a stalled disk must not use up the client's time.
-	createGrace = time.Second
+	// majorityGrace is how long the creation or drop of ranges waits for the remaining nodes after a majority has
+	// answered. A healthy node needs a sync; one with a stalled disk must not use up the client's time.
+	majorityGrace = time.Second
 	// nodesPatience is how long the creation of a keyspace waits for a majority of its nodes: long enough to connect to
 	// nodes that have just started.
 	nodesPatience = 5 * time.Second

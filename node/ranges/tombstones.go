@@ -192,7 +192,7 @@ func (c *Controller) purgeIndex(ks base.KeyspaceID) (found bool, err error) {
 	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
 	defer cancel()
 	gone := map[uint64]bool{}
-	err = c.keyspaces.dropIndexed(ctx, ks, gone, func() error { return nil })
+	err = c.keyspaces.dropIndexed(ctx, ks, gone, &drop{writeTombstone: func() error { return nil }})
 	return len(gone) > 0, err
 }
 
