@@ -16,11 +16,17 @@ import (
 	"github.com/cairndb/cairn/node/systable"
 )
 
-// CheckShardGroup returns an error if the nodes cannot hold a new shard group with the given placement. It first gives nodes that are starting time to join.
+// CheckShardGroup returns an error if the nodes cannot hold a new shard group with the given placement. It first gives
+// nodes that are starting time to join. Nodes that are down count, because they get their copies when they return.
+//
+// It accepts a name that is in use. A database may create its group at each start, and must then learn that it exists.
 func (m *Manager) CheckShardGroup(ctx context.Context, name string, placement *metapb.PlacementPolicy) error {
 	ks := base.KeyspaceID(base.FirstFreeID).AsManaged() // any id of a group will do
 	p := &metapb.PolicyRecord{KeyspaceId: uint64(ks), Placement: placement, ShardGroup: name}
 	if err := policy.Check(p); err != nil {
+		return err
+	}
+	if kv, err := systable.Get(ctx, m.cfg.Cluster, systable.KeyspaceKey(name)); err != nil || kv.ModRevision != 0 {
 		return err
 	}
 	stored, err := systable.Policies(ctx, m.cfg.Cluster)
@@ -31,6 +37,11 @@ func (m *Manager) CheckShardGroup(ctx context.Context, name string, placement *m
 		c := &cluster{stored: stored}
 		if c.nodes, err = systable.Nodes(ctx, m.cfg.Cluster); err != nil {
 			return err
+		}
+		for _, n := range c.nodes {
+			if n.State == metapb.NodeState_NODE_STATE_SUSPECT || n.State == metapb.NodeState_NODE_STATE_FAILED {
+				n.State = metapb.NodeState_NODE_STATE_ACTIVE
+			}
 		}
 		_, err = c.checkPolicy(policyScope{keyspace: ks}, p)
 		if err == nil || !m.mayStillJoin(ctx, c.nodes, time.Since(began)) {
