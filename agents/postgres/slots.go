@@ -180,7 +180,7 @@ func (s *standby) advanceSlot(ctx context.Context, slot logicalSlot, to uint64) 
 
 // followPhysicalSlots advances the standby's copies of the users' physical slots, and returns the names of those that
 // have none. It creates no copies, because it could not tell later whether one is still wanted: a slot on a standby may
-// also have a consumer of its own.
+// also have another consumer.
 func followPhysicalSlots(ctx context.Context, local, leader *pgx.Conn) (missing []string, err error) {
 	var originals map[string]string
 	err = leader.QueryRow(ctx, `
