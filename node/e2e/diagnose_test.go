@@ -30,7 +30,7 @@ func TestDiagnosisNeedsNoLeader(t *testing.T) {
 		"config ls":          `DOCUMENT`,
 		"upgrade status":     `without a quorum`,
 	} {
+		c.awaitOutput(`warning: .* may be out of date`, command) // until then, the last leader's lease makes it current
 		c.awaitOutput(`(?s)`+pattern+`.*exit 0`, command)
-		c.wantOutput(`warning: .* may be out of date`, command)
 	}
 }
