@@ -6,6 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
+	"net/http"
+	"net/http/httptrace"
 	"net/url"
 	"strings"
 	"sync/atomic"
@@ -16,6 +19,7 @@ import (
 	"go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracehttp"
 	"go.opentelemetry.io/otel/sdk/resource"
 	sdk "go.opentelemetry.io/otel/sdk/trace"
+	otlp "go.opentelemetry.io/proto/otlp/trace/v1"
 )
 
 // Protocols of OTLP, and the path of traces in the first.
@@ -73,7 +77,9 @@ func New(o Options, address, version string, log *slog.Logger) (*Tracer, error) 
 	if err != nil {
 		return nil, err
 	}
-	client := otlptracehttp.NewClient(otlptracehttp.WithEndpointURL(o.Endpoint))
+	// Naming the default proxy gives the client its own connections, instead of a pool that the process shares.
+	var client otlptrace.Client = &closingClient{Client: otlptracehttp.NewClient(
+		otlptracehttp.WithEndpointURL(o.Endpoint), otlptracehttp.WithProxy(http.ProxyFromEnvironment))}
 	if o.Protocol == protocolGRPC {
 		client = otlptracegrpc.NewClient(otlptracegrpc.WithEndpointURL(o.Endpoint))
 	}
@@ -94,6 +100,27 @@ func (t *Tracer) Stop() {
 	defer cancel()
 	_ = t.provider.Shutdown(ctx) // the spans are lost
 	_ = t.exporter.Shutdown(ctx) // aborts an export that is still retrying
+}
+
+// closingClient closes its connection when it stops. The OTLP client for HTTP leaves it open, with two goroutines.
+type closingClient struct {
+	otlptrace.Client
+	conn atomic.Pointer[net.Conn] // of the last export; exports do not overlap
+}
+
+// UploadTraces implements otlptrace.Client.
+func (c *closingClient) UploadTraces(ctx context.Context, spans []*otlp.ResourceSpans) error {
+	trace := &httptrace.ClientTrace{GotConn: func(got httptrace.GotConnInfo) { c.conn.Store(&got.Conn) }}
+	return c.Client.UploadTraces(httptrace.WithClientTrace(ctx, trace), spans)
+}
+
+// Stop implements otlptrace.Client.
+func (c *closingClient) Stop(ctx context.Context) error {
+	err := c.Client.Stop(ctx)
+	if conn := c.conn.Load(); conn != nil {
+		_ = (*conn).Close() // the collector may have closed it
+	}
+	return err
 }
 
 // loggingExporter logs the first of consecutive failures. The SDK would print each to the standard error, outside of the node's log.

@@ -5,8 +5,11 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/http"
+	"net/http/httptest"
 	"slices"
 	"testing"
+	"time"
 
 	sdk "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
@@ -115,5 +118,29 @@ func TestExportByGRPC(t *testing.T) {
 	span.End(nil)
 	if err := tracer.provider.ForceFlush(t.Context()); err != nil || len(c.names) == 0 || <-c.names != "call" {
 		t.Errorf("the collector did not get the span: %v", err)
+	}
+}
+
+func TestStopClosesConnectionToCollector(t *testing.T) {
+	closed := make(chan struct{})
+	server := httptest.NewUnstartedServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+	server.Config.ConnState = func(_ net.Conn, state http.ConnState) {
+		if state == http.StateClosed {
+			close(closed)
+		}
+	}
+	server.Start()
+	defer server.Close()
+	tracer, err := New(Options{Endpoint: server.URL}, "db1:7400", "0.3.0", slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, span := tracer.Serve(t.Context(), "root", "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", "")
+	span.End(nil)
+	tracer.Stop()
+	select {
+	case <-closed:
+	case <-time.After(10 * time.Second):
+		t.Error("the connection is still open after Stop")
 	}
 }
