@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"context"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -31,8 +32,9 @@ type drop struct {
 // Drop deletes a keyspace with all data, and returns the number of its ranges. Active requests to it end with an ambiguous result. Nodes that are down
 // delete their replicas when they return.
 //
-// If they hold a majority of a range, it can elect a leader again, so Drop writes a tombstone (see Controller.watchTombstones). A missing record is no reason
-// to delete a range that works, because a recovery of `sys` can lose records.
+// Such a replica can publish its range in the index again, and a majority of them can elect a leader. So Drop writes a
+// tombstone (see Controller.watchTombstones). A missing record is no reason to delete a range that works,
+// because a recovery of `sys` can lose records.
 func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err error) {
 	if err := systable.CheckKeyspaceName(name); err != nil {
 		return 0, err
@@ -126,8 +128,8 @@ func (m *Keyspaces) markDropping(ctx context.Context, name string) (*stored, err
 	}
 }
 
-// endReplicas deletes the replicas of a range on all reachable nodes, and writes the tombstone if the others are enough
-// to elect a leader. Once they are not, it waits at most majorityGrace, and not for a node that was slow before.
+// endReplicas deletes the replicas of a range on all reachable nodes, and writes the tombstone if any is left. Once
+// the others are too few to elect a leader, it waits at most majorityGrace, and not for a node that was slow before.
 func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, run *drop) error {
 	calls, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -158,14 +160,12 @@ func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, 
 			}
 		}
 	}
-	unanswered := false
+	maps.DeleteFunc(left, func(_ base.NodeID, err error) bool { return err == nil })
 	for n, err := range left {
-		if unanswered = unanswered || err == errPending; err != nil {
-			m.cfg.Logger.Info("cannot remove a replica of a dropped range now; its node removes it later",
-				"range", desc.Format(d), "node", n, "error", err)
-		}
+		m.cfg.Logger.Info("cannot remove a replica of a dropped range now; its node removes it later",
+			"range", desc.Format(d), "node", n, "error", err)
 	}
-	if survives() || unanswered { // a slow node keeps its connections, so nothing else would wake its replica
+	if len(left) > 0 { // even a single replica may still lead, and publish the range again
 		return run.writeTombstone()
 	}
 	return nil

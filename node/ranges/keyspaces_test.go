@@ -542,8 +542,9 @@ func (c nodesDown) RemoveReplica(ctx context.Context, node base.NodeID, d *metap
 	return c.fakeCluster.RemoveReplica(ctx, node, d)
 }
 
-func TestDropLeavesTombstoneIfAMajorityIsDown(t *testing.T) {
-	for first, want := range map[base.NodeID]int{2: 1, 3: 0} {
+// A single replica that misses the drop may be the leader, and publish its range in the index again.
+func TestDropLeavesTombstoneIfAReplicaIsLeft(t *testing.T) {
+	for first, want := range map[base.NodeID]int{2: 1, 3: 1, 4: 0} {
 		f, ctx := newFakeCluster(), t.Context()
 		_, err := f.keyspaces(3).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: 1}})
 		must(t, err)

@@ -19,7 +19,7 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// A range survives the drop of its keyspace if a majority of its replicas was down or cut off. The keyspace then has a
+// A range can survive the drop of its keyspace if one of its replicas was down or cut off. The keyspace then has a
 // tombstone in `sys`. The leader of `sys` asks the members to purge such a keyspace, and deletes the tombstone when all
 // of them have confirmed that they hold no replica. So a tombstone stays while any member is down; a node that was
 // removed cannot return. The copy of a shard needs no tombstone: a node deletes each copy whose replica is gone
