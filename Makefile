@@ -214,6 +214,16 @@ sim-many: ## simulate N (300) seeds, starting with FIRST, and write failing ones
 	go build -o bin/sim ./cmd/sim
 	bin/sim many --first $(or $(FIRST),1) --seeds $(N) $(if $(SIM_FLAGS),$(SIM_FLAGS))
 
+.PHONY: search
+search: ## run N (300) clusters of real nodes in virtual time, starting with the seed FIRST, and write failing ones to out/virtual
+	go build -o bin/jepsen ./cmd/jepsen
+	bin/jepsen search --first $(or $(FIRST),1) --seeds $(N) $(SEARCH_FLAGS)
+
+.PHONY: scenarios
+scenarios: ## run the kept scenarios in virtual time, each seed twice (1 minute, and 3 for the first build)
+	go build -o bin/jepsen ./cmd/jepsen
+	bin/jepsen search --seeds 3 --twice linearizability/jepsen/testdata/scenarios/*.json
+
 .PHONY: mutant-laws
 mutant-laws: ## plant the known bugs that unit tests find, one at a time, and run those tests
 	go build -o bin/sim ./cmd/sim

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"text/tabwriter"
 
@@ -17,6 +18,7 @@ import (
 type listed struct {
 	Nemeses   []listedNemesis  `json:"nemeses"`
 	Workloads []listedWorkload `json:"workloads"`
+	Chores    []listedWorkload `json:"chores"`
 	Missing   []listedMissing  `json:"missing"` // capabilities that this machine lacks
 }
 
@@ -41,7 +43,7 @@ type listedMissing struct {
 func newList(out io.Writer) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "list",
-		Short: "List nemeses, workloads, and missing capabilities of this machine",
+		Short: "List nemeses, workloads, chores, and missing capabilities of this machine",
 		Example: `  jepsen list
   jepsen list -o json | jq -r '.nemeses[] | select(.able) | .name'`,
 		Args: cobra.NoArgs,
@@ -82,6 +84,9 @@ func list(missing map[jepsen.Capability]string) *listed {
 	for _, w := range workloads.Kinds() {
 		l.Workloads = append(l.Workloads, listedWorkload{w.Name, w.About})
 	}
+	for _, c := range slices.Concat(jepsen.AllChores(), jepsen.AllFinales()) {
+		l.Chores = append(l.Chores, listedWorkload{c.Name, c.About})
+	}
 	return l
 }
 
@@ -98,6 +103,10 @@ func (l *listed) print(out io.Writer) error {
 	fmt.Fprintln(w, "\nWORKLOAD\tDESCRIPTION")
 	for _, k := range l.Workloads {
 		fmt.Fprintf(w, "%s\t%s\n", k.Name, k.About)
+	}
+	fmt.Fprintln(w, "\nCHORE\tDESCRIPTION")
+	for _, c := range l.Chores {
+		fmt.Fprintf(w, "%s\t%s\n", c.Name, c.About)
 	}
 	if len(l.Missing) > 0 {
 		fmt.Fprintln(w, "\nMISSING\tREASON")

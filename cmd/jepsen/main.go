@@ -67,13 +67,14 @@ func newRoot(out, errOut io.Writer, parsed *bool) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "jepsen",
 		Short: "Run clusters of real processes under faults, and check their histories",
-		Long: `Run clusters of real processes under faults, and check the histories of their clients. Each node has its own
-network namespace, which requires root privileges.
+		Long: `Run clusters of real processes under faults, and check the histories of their clients. With run, each
+node has its own network namespace, which requires root privileges. search and replay simulate the machines instead.
 
 Exit codes: 0 passed or skipped, 1 failed, 2 usage error, 3 no result.`,
 		Example: `  jepsen list
   jepsen run --for 10m --nemesis all --report out/jepsen/mine
   jepsen run --for 3m --nemesis kill-leader,F04 --workload register,bank --seed 7
+  jepsen search --seeds 100
   jepsen check out/jepsen/mine/history-003`,
 		SilenceErrors:    true,
 		SilenceUsage:     true,
@@ -84,7 +85,7 @@ Exit codes: 0 passed or skipped, 1 failed, 2 usage error, 3 no result.`,
 	root.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
 		return usagef("%w: see %s --help", err, c.CommandPath())
 	})
-	root.AddCommand(newRun(out, errOut), newList(out), newCheck(out))
+	root.AddCommand(newRun(out, errOut), newSearch(out), newReplay(out), newPlay(), newList(out), newCheck(out))
 	return root
 }
 

@@ -39,7 +39,7 @@ func newMutants() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			chosen := all
+			chosen := slices.DeleteFunc(slices.Clone(all), func(m *mutants.Mutant) bool { return m.Virtual })
 			if len(names) > 0 {
 				chosen = nil
 			}

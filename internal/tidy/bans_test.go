@@ -91,11 +91,12 @@ func ruleClock(t *tree) (found []finding) {
 	return found
 }
 
-// ruleSleep: no code sleeps, including tests. In functions that use synctest, Sleep advances a simulated clock, and is allowed.
+// ruleSleep: no code sleeps, including tests. In functions that use synctest, and in the simulated kernel, Sleep
+// advances a simulated clock, and is allowed.
 func ruleSleep(t *tree) (found []finding) {
 	for _, s := range t.source {
 		for _, d := range s.ast.Decls {
-			if len(t.callsIn(s, d, "testing/synctest", nil, "")) == 0 {
+			if len(t.callsIn(s, d, "testing/synctest", nil, "")) == 0 && s.dir != "linearizability/virtual" {
 				found = append(found, t.callsIn(s, d, "time", []string{"Sleep"}, "wait for the event instead: a channel, a condition variable, or a timer in a select")...)
 			}
 		}

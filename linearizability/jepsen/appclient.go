@@ -19,13 +19,16 @@ const (
 	appTimeout      = time.Second
 	appWorkers      = 4
 	appPause        = 10 * time.Millisecond
+	appLeaseShare   = 4 // one of so many calls grants a lease
 	maxAppErrors    = 5 // number of errors in a report
 )
 
 // appClient is a running application client.
 type appClient struct {
+	dialer
 	client *goclient.Client
-	group  *shardGroup // if set, every other worker writes to its shards
+	group  *shardGroup   // if set, every other worker writes to its shards
+	pause  time.Duration // of each worker after each call
 	stop   chan struct{}
 	wg     sync.WaitGroup
 	calls  atomic.Int64
@@ -37,6 +40,17 @@ type appClient struct {
 	last    [appWorkers]time.Time // by worker: start of the last successful call
 }
 
+// newClient returns a Go client of the cluster.
+func (c *Cluster) newClient(keyspace string, dialTimeout time.Duration) (*goclient.Client, error) {
+	return goclient.New(goclient.Config{
+		Endpoints:      endpoints(c),
+		Keyspace:       keyspace,
+		DialTimeout:    dialTimeout,
+		RequestTimeout: c.stretch(changeTimeout),
+		Credentials:    c.credentials,
+	})
+}
+
 // newAppClient starts an application client, and waits until all of its workers have succeeded.
 func (c *Cluster) newAppClient(ctx context.Context) (*appClient, error) {
 	if c.appKeyspace.Load() == 0 {
@@ -46,11 +60,11 @@ func (c *Cluster) newAppClient(ctx context.Context) (*appClient, error) {
 		}
 		c.appKeyspace.Store(uint64(id))
 	}
-	cl, err := goclient.New(goclient.Config{Endpoints: endpoints(c), Keyspace: appKeyspaceName, DialTimeout: appTimeout / 4})
+	cl, err := c.newClient(appKeyspaceName, appTimeout/4)
 	if err != nil {
 		return nil, err
 	}
-	k := &appClient{client: cl, group: c.group, stop: make(chan struct{})}
+	k := &appClient{dialer: c.dialer, client: cl, group: c.group, pause: c.probePause(), stop: make(chan struct{})}
 	for i := range appWorkers {
 		k.wg.Go(func() { k.work(i) })
 	}
@@ -67,13 +81,16 @@ func (c *Cluster) newAppClient(ctx context.Context) (*appClient, error) {
 func (k *appClient) work(i int) {
 	ctx := context.Background()
 	key := fmt.Sprint(appKeyspaceName, "/", i)
-	for n := 0; pause(ctx, k.stop, appPause); n++ {
+	for n := 0; pause(ctx, k.stop, k.pause); n++ {
 		start := time.Now()
-		call, done := context.WithTimeout(ctx, appTimeout)
+		call, done := k.withTimeout(ctx, appTimeout)
 		var err error
 		what := "a put"
 		if k.group != nil && i%2 == 1 {
 			err = k.group.probe(call, k.group.shards[n%len(k.group.shards)])
+		} else if n%appLeaseShare == 1 {
+			what = "a grant"
+			_, err = k.client.Grant(call, time.Second)
 		} else if n%2 == 0 {
 			_, err = k.client.Put(call, key, fmt.Append(nil, n))
 		} else {

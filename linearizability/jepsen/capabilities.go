@@ -14,12 +14,14 @@ const Namespaces Capability = "namespaces"
 
 // AllNemeses returns all nemeses.
 func AllNemeses() []Nemesis {
-	return slices.Concat(killNemeses(), pauseNemeses(), partitionNemeses(), linkNemeses(), clockNemeses(), diskNemeses(), membershipNemeses(), copyNemeses(), rangeNemeses(), shardNemeses(), postgresNemeses())
+	return slices.Concat(killNemeses(), pauseNemeses(), partitionNemeses(), linkNemeses(), clockNemeses(),
+		diskNemeses(), machineNemeses(), membershipNemeses(), operatorNemeses(), copyNemeses(), rangeNemeses(),
+		shardNemeses(), postgresNemeses())
 }
 
 // MissingCapabilities tests which capabilities this machine lacks, and returns them with the reasons.
 func MissingCapabilities() map[Capability]string {
-	missing := make(map[Capability]string)
+	missing := map[Capability]string{Virtual: needsVirtual}
 	if err := tryNamespaces(); err != nil {
 		missing[Namespaces] = err.Error()
 	}
@@ -35,7 +37,7 @@ func MissingCapabilities() map[Capability]string {
 // MissingOnLoopback returns the missing capabilities of a cluster without namespaces.
 func MissingOnLoopback() map[Capability]string {
 	const why = "nodes run on the loopback interface"
-	return map[Capability]string{Namespaces: why, Tap: why, Servers: why}
+	return map[Capability]string{Namespaces: why, Tap: why, Servers: why, Virtual: needsVirtual}
 }
 
 // tryNamespaces creates and removes a namespace and a bridge.

@@ -41,6 +41,7 @@ func (w *stageWorkload) ended(op *linearizability.Op) {
 
 // clientPool contains the clients of a stage and their shared state.
 type clientPool struct {
+	dialer
 	endpoints func() []string // addresses of the nodes, read again for each new connection
 	record    *recorder
 	meter     *meter
@@ -185,7 +186,7 @@ func (c *caller) connect(ctx context.Context) (err error) {
 		return nil
 	}
 	all := c.load.endpoints()
-	c.conn, err = dial(ctx, all[c.node%len(all)], c.keyspace)
+	c.conn, err = c.load.dial(ctx, all[c.node%len(all)], c.keyspace)
 	return err
 }
 

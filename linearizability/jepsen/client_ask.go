@@ -24,8 +24,8 @@ var errAnotherProcess = errors.New("the process changed during the request")
 var errNotServed = errors.New("request refused")
 
 // askNode executes an AskRequest over its own connection. An error from the node itself is part of the response. Network errors are returned.
-func askNode(ctx context.Context, req *askpb.AskRequest) (*askpb.AskResponse, error) {
-	l, err := dial(ctx, req.Address, keyspace{id: base.KeyspaceID(req.KeyspaceId), name: req.Keyspace})
+func (d dialer) askNode(ctx context.Context, req *askpb.AskRequest) (*askpb.AskResponse, error) {
+	l, err := d.dial(ctx, req.Address, keyspace{id: base.KeyspaceID(req.KeyspaceId), name: req.Keyspace})
 	if err != nil {
 		return nil, err
 	}
@@ -82,7 +82,7 @@ func (l *nodeConn) callCluster(ctx context.Context, req proto.Message) (proto.Me
 	case *clusterpb.ListRangesRequest:
 		return result(cluster.ListRanges(ctx, r))
 	case *askpb.AskRequest:
-		return result(askNode(ctx, r))
+		return result(l.askNode(ctx, r))
 	}
 	return l.callLease(ctx, req)
 }

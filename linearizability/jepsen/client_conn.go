@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
@@ -31,8 +32,32 @@ const (
 // errNoConnection means that no request was sent.
 var errNoConnection = errors.New("no connection")
 
+// dialer connects to the nodes of a cluster, and knows how long they may take. The zero value suits an insecure cluster
+// on one machine.
+type dialer struct {
+	credentials credentials.TransportCredentials // nil without TLS
+	roundTrip   time.Duration                    // between zones
+}
+
+// stretch adapts a timeout to the cluster: each 100 ms of a round trip add the timeout once more.
+func (d dialer) stretch(timeout time.Duration) time.Duration {
+	return timeout + timeout/100*time.Duration(d.roundTrip.Milliseconds())
+}
+
+func (d dialer) withTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(ctx, d.stretch(timeout))
+}
+
+func (d dialer) transport() credentials.TransportCredentials {
+	if d.credentials == nil {
+		return insecure.NewCredentials()
+	}
+	return d.credentials
+}
+
 // nodeConn is a connection to one node. It sends each request once: gRPC's retries are disabled.
 type nodeConn struct {
+	dialer
 	address  string
 	conn     *grpc.ClientConn
 	kv       pb.KVClient
@@ -40,9 +65,9 @@ type nodeConn struct {
 }
 
 // dial opens a connection and waits until it is ready. So a request to a stopped node fails, instead of having an unknown outcome.
-func dial(ctx context.Context, address string, ks keyspace) (*nodeConn, error) {
+func (d dialer) dial(ctx context.Context, address string, ks keyspace) (*nodeConn, error) {
 	conn, err := grpc.NewClient("passthrough:///"+address,
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithTransportCredentials(d.transport()),
 		grpc.WithNoProxy(),
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
@@ -59,7 +84,7 @@ func dial(ctx context.Context, address string, ks keyspace) (*nodeConn, error) {
 		state := conn.GetState()
 		switch {
 		case state == connectivity.Ready:
-			return &nodeConn{address, conn, pb.NewKVClient(conn), ks}, nil
+			return &nodeConn{d, address, conn, pb.NewKVClient(conn), ks}, nil
 		case state == connectivity.TransientFailure || !conn.WaitForStateChange(ctx, state):
 			_ = conn.Close() // nothing was sent on it
 			return nil, fmt.Errorf("%w to %s", errNoConnection, address)
@@ -71,7 +96,7 @@ func (l *nodeConn) close() { _ = l.conn.Close() } // pending calls end with an e
 
 // call sends a request once, and returns the response.
 func (l *nodeConn) call(ctx context.Context, req proto.Message) (proto.Message, error) {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	ctx, cancel := l.withTimeout(ctx, requestTimeout)
 	defer cancel()
 	if l.keyspace.name != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, l.keyspace.name)

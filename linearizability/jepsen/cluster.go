@@ -16,9 +16,12 @@ import (
 	"syscall"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
 // Config configures a cluster.
@@ -34,14 +37,28 @@ type Config struct {
 	BusyAdmin bool
 	// Endurance makes Run an endurance run: see docs/endurance.md. Database must be Agent or empty.
 	Endurance bool
+	// Secure makes the nodes use TLS, and admit new nodes only with a token.
+	Secure bool
+	// Flags are added to the command line of cairn start.
+	Flags []string
+	// World, if set, provides the machines, in virtual time. Dir must then be an absolute path.
+	World *virtual.World
+	// RoundTrip is the latency between zones. It needs a World.
+	RoundTrip time.Duration
 	Logger    *slog.Logger
 }
 
 // Cluster is a set of nodes that run as processes on this machine. Its methods are safe for concurrent use.
 type Cluster struct {
+	dialer
 	Nodes       []*Node
+	config      Config
 	binary      string
-	network     *network // nil on the loopback interface
+	network     *network           // nil on the loopback interface, and in virtual time
+	links       links              // nil on the loopback interface
+	machines    []*virtual.Machine // of all nodes; nil unless time is virtual
+	certs       string             // directory with the credentials of the harness; empty without TLS
+	steps       map[string]int     // how often simulated nodes have made each step, see stepName
 	logger      *slog.Logger
 	endurance   bool
 	splits      splitState
@@ -51,6 +68,9 @@ type Cluster struct {
 	sockets     string         // directory with short links to the nodes' directories
 	spare       *Node          // joins only in the nemesis join-one
 	concurrent  atomic.Bool    // concurrent nemeses are active
+	clockFaults atomic.Bool    // a nemesis has changed a clock, which then stays wrong
+	rotations   atomic.Int64   // of the CA
+	lastName    atomic.Int64   // of the keyspaces, users and files of chores
 	appKeyspace atomic.Uint64  // keyspace of application clients; 0 if not created yet
 
 	mu         sync.Mutex
@@ -62,7 +82,7 @@ const (
 	// startTimeout limits the time until a new cluster has leaders and all replicas.
 	startTimeout = 2 * time.Minute
 	// pollInterval is the interval between status requests.
-	pollInterval = 100 * time.Millisecond
+	pollInterval = 250 * time.Millisecond
 	// statusTimeout limits a status request. A node waits two seconds for the other nodes.
 	statusTimeout = 5 * time.Second
 )
@@ -76,9 +96,10 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("cluster: %w", err)
 	}
-	c = &Cluster{binary: cfg.Binary, logger: cfg.Logger, endurance: cfg.Endurance}
+	c = &Cluster{config: cfg, binary: cfg.Binary, logger: cfg.Logger, endurance: cfg.Endurance}
+	c.roundTrip = cfg.RoundTrip
 	if c.binary == "" {
-		if c.binary, err = build(ctx, cfg.Dir, "cairn"); err != nil {
+		if c.binary, err = c.build(ctx, "cairn"); err != nil {
 			return nil, err
 		}
 	}
@@ -113,10 +134,8 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, n := range c.Nodes {
-		if err := n.start(); err != nil {
-			return nil, err
-		}
+	if err := c.startNodes(ctx); err != nil {
+		return nil, err
 	}
 	if err := c.waitReady(ctx); err != nil {
 		return nil, err
@@ -127,9 +146,42 @@ func Start(ctx context.Context, cfg Config) (c *Cluster, err error) {
 	return c, c.createShardGroup(ctx, cfg)
 }
 
-// build builds a command of this module into dir, and returns its path.
-func build(ctx context.Context, dir, name string) (string, error) {
-	binary := filepath.Join(dir, name)
+// startNodes starts the first nodes, and obtains the credentials of the harness.
+func (c *Cluster) startNodes(ctx context.Context) error {
+	if c.config.Secure {
+		token, err := c.command(ctx, "token", "create", "--bootstrap")
+		if err != nil {
+			return err
+		}
+		for _, n := range c.Nodes {
+			n.token = strings.TrimSpace(token)
+		}
+	}
+	start := (*Node).start
+	if c.machines != nil {
+		start = func(n *Node) error { return c.startRoughly(ctx, n) }
+		for _, n := range c.allNodes() {
+			if n.args[0] == "start" {
+				n.args = append(n.args, "--config-file", "document="+fileDocument+",path="+n.configFile())
+			}
+		}
+	}
+	var all errgroup.Group
+	for _, n := range c.Nodes {
+		all.Go(func() error { return start(n) })
+	}
+	if err := all.Wait(); err != nil || !c.config.Secure {
+		return err
+	}
+	return c.logIn(ctx)
+}
+
+// build builds a command of this module into the cluster's directory, and returns its path.
+func (c *Cluster) build(ctx context.Context, name string) (string, error) {
+	if c.config.World != nil {
+		return filepath.Join(virtual.BinDir, name), nil
+	}
+	binary := filepath.Join(c.config.Dir, name)
 	cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-o", binary, "github.com/cairndb/cairn/cmd/"+name)
 	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
 	if out, err := cmd.CombinedOutput(); err != nil {
@@ -140,6 +192,9 @@ func build(ctx context.Context, dir, name string) (string, error) {
 
 // createAddresses returns an address for each node, in its own namespace or on the loopback interface.
 func (c *Cluster) createAddresses(ctx context.Context, loopback bool, nodes int) (addresses []string, err error) {
+	if c.config.World != nil {
+		return c.addMachines(nodes), nil
+	}
 	if loopback {
 		return freeport.Reserve(nodes)
 	}
@@ -151,6 +206,7 @@ func (c *Cluster) createAddresses(ctx context.Context, loopback bool, nodes int)
 		c.logger.Info("removed the network of a killed run", "name", name)
 	}
 	c.network = newNetwork("")
+	c.links = c.network
 	if err := c.network.make(nodes); err != nil {
 		return nil, err
 	}
@@ -172,7 +228,7 @@ func (c *Cluster) node(i int, address, dir string, all []string) (*Node, error) 
 	}
 	n := &Node{
 		Name: name, Index: i, IP: host, ClientAddr: address, Dir: filepath.Join(dir, name),
-		Log: filepath.Join(dir, name+".log"), binary: c.binary,
+		Log: filepath.Join(dir, name+".log"), binary: c.binary, store: filepath.Join(dir, name),
 	}
 	if _, err := os.Stat(n.Dir); err == nil {
 		return nil, fmt.Errorf("cluster: %s exists: use an empty directory", n.Dir)
@@ -180,17 +236,21 @@ func (c *Cluster) node(i int, address, dir string, all []string) (*Node, error) 
 	if c.network != nil {
 		n.enter = []string{"ip", "netns", "exec", c.network.namespace(i)} // exec replaces this command by the binary
 	}
+	if c.machines != nil {
+		n.env = []string{c.machines[i].Env()}
+	}
 	n.args = []string{
-		"start", "--insecure", "--store", n.Dir, "--listen", address, "--advertise", address, "--join", strings.Join(all, ","),
+		"start", "--store", n.Dir, "--listen", address, "--advertise", address, "--join", strings.Join(all, ","),
 		"--bootstrap-expect", fmt.Sprint(len(all)), "--locality", "zone=" + zone(i), "--unsafe-testing",
 		"--split-qps", "0", // a load-based split could separate keys that a workload needs in one range
 	}
+	n.args = slices.Concat(n.args, c.securityFlags(), c.config.Flags)
 	return n, nil
 }
 
 // waitReady waits until every range has a leader and its initial number of voters.
 func (c *Cluster) waitReady(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	ctx, cancel := c.withTimeout(ctx, startTimeout)
 	defer cancel()
 	want := min(len(c.Nodes), 3)
 	for {
@@ -311,39 +371,47 @@ func (c *Cluster) Pause(i int) error { return c.Nodes[i].pause(true) }
 // Resume continues a paused process.
 func (c *Cluster) Resume(i int) error { return c.Nodes[i].pause(false) }
 
+// links changes the links between nodes. Either end may be Clients.
+type links interface {
+	cut(from, to int) error
+	mend(from, to int) error
+	shape(from, to int, rule LinkRule) error
+	unshape(from, to int) error
+}
+
 // errNoNetwork is returned for links of nodes on the loopback interface.
 var errNoNetwork = errors.New("links on the loopback interface cannot be changed")
 
 // Cut drops all packets from one node to another until Mend. Either end may be Clients.
 func (c *Cluster) Cut(from, to int) error {
-	if c.network == nil {
+	if c.links == nil {
 		return errNoNetwork
 	}
-	return c.network.cut(from, to)
+	return c.links.cut(from, to)
 }
 
 // Mend restores a link after Cut.
 func (c *Cluster) Mend(from, to int) error {
-	if c.network == nil {
+	if c.links == nil {
 		return errNoNetwork
 	}
-	return c.network.mend(from, to)
+	return c.links.mend(from, to)
 }
 
 // Shape adds delay, loss or a bandwidth limit to the link from one node to another until Unshape.
 func (c *Cluster) Shape(from, to int, rule LinkRule) error {
-	if c.network == nil {
+	if c.links == nil {
 		return errNoNetwork
 	}
-	return c.network.shape(from, to, rule)
+	return c.links.shape(from, to, rule)
 }
 
 // Unshape restores a link after Shape.
 func (c *Cluster) Unshape(from, to int) error {
-	if c.network == nil {
+	if c.links == nil {
 		return errNoNetwork
 	}
-	return c.network.unshape(from, to)
+	return c.links.unshape(from, to)
 }
 
 // Findings returns unexpected exits and panics of processes.

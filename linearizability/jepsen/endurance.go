@@ -160,7 +160,7 @@ func (k stageData) remove(ctx context.Context, address string) error {
 	from, to := []byte(k.prefix), prefixEnd(k.prefix)
 	g := k.keyspace.group
 	if g == nil {
-		conn, err := dial(ctx, address, k.keyspace)
+		conn, err := dialer{}.dial(ctx, address, k.keyspace)
 		if err != nil {
 			return err
 		}

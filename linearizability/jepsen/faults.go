@@ -52,6 +52,7 @@ func clockNemeses() []Nemesis {
 		row("clock-step", "a node's wall clock jumps by 10 ms to 3 s", one, step(10*time.Millisecond, 3*time.Second)),
 		row("clock-step-leader", "the leader's wall clock jumps by 10 ms to 3 s", leader, step(10*time.Millisecond, 3*time.Second)),
 		row("clock-step-far", "a node's wall clock jumps by up to ten minutes", one, step(time.Minute, 10*time.Minute)),
+		row("clock-step-hours", "a node's wall clock jumps by up to two days", one, step(time.Hour, 48*time.Hour)),
 		row("clock-drift", "every clock runs up to 5 % fast or slow, as far as leases allow", everyNode, drift),
 		row("clock-freeze", "a node's wall clock stops", leader, func(*base.Rand) *faultpb.Clock { return &faultpb.Clock{Frozen: true} }),
 	}
@@ -75,7 +76,9 @@ func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*faultpb.SetFaultsReq
 			return err
 		}
 		for _, i := range chosen {
-			err = errors.Join(err, c.SetFaults(ctx, i, req))
+			if e := c.SetFaults(ctx, i, req); c.onlyNemesis() { // another nemesis may have stopped the node
+				err = errors.Join(err, e)
+			}
 		}
 		return c.names(chosen) + ": " + what, heal, err
 	}
@@ -83,11 +86,14 @@ func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*faultpb.SetFaultsReq
 
 // SetFaults replaces the injected disk and clock faults of a node.
 func (c *Cluster) SetFaults(ctx context.Context, i int, req *faultpb.SetFaultsRequest) error {
+	if req.Clock != nil {
+		c.clockFaults.Store(true)
+	}
 	d := req.GetDisk()
 	c.Nodes[i].expectExit(d.GetFailReads() || d.GetFailWrites() || d.GetFailSyncs() || d.GetFull())
-	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
+	ctx, cancel := c.withTimeout(ctx, statusTimeout)
 	defer cancel()
-	conn, err := membership.Dial(c.Nodes[i].ClientAddr)
+	conn, err := membership.DialerWith(c.transport())(c.Nodes[i].ClientAddr)
 	if err != nil {
 		return err
 	}

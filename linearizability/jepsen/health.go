@@ -14,22 +14,41 @@ import (
 // At the end the cluster must report itself as healthy: all nodes are active, every replica is a voter on an active node, no operation is stuck,
 // and `cairn debug check` finds nothing.
 
+// condition is a property of a healthy cluster.
+type condition struct {
+	name  string
+	holds func(context.Context) error
+}
+
+func (c *Cluster) healthConditions() []condition {
+	return []condition{
+		{"all nodes are healthy", c.allActive},
+		{"replicas are on healthy nodes", c.replicasOnActiveNodes},
+		{"no operation is stuck", c.noStuckOperation},
+		{"cairn debug check", c.debugCheck},
+		{"cairn status reports no problem", c.noProblem},
+	}
+}
+
 // checkHealthy waits for each of these conditions, and reports those that are not met within the recovery limit.
 func (r *run) checkHealthy(ctx context.Context) {
-	for _, p := range []struct {
-		name string
-		is   func(context.Context) error
-	}{
-		{"all nodes are healthy", r.cluster.allActive}, {"replicas are on healthy nodes", r.cluster.replicasOnActiveNodes},
-		{"no operation is stuck", r.cluster.noStuckOperation}, {"cairn debug check", r.cluster.debugCheck},
-	} {
-		limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
-		err := eventually(limit, p.is)
-		cancel()
-		if err != nil {
+	for _, p := range r.cluster.healthConditions() {
+		if err := r.within(ctx, func(limit context.Context) error { return eventually(limit, p.holds) }); err != nil {
 			r.report.fail(-1, p.name, "%v", err)
 		}
 	}
+}
+
+// awaitHealth waits until all conditions hold, and returns the first that does not.
+func (c *Cluster) awaitHealth(ctx context.Context) error {
+	ctx, cancel := c.withTimeout(ctx, operationTimeout)
+	defer cancel()
+	for _, p := range c.healthConditions() {
+		if err := eventually(ctx, p.holds); err != nil {
+			return fmt.Errorf("%s: %w", p.name, err)
+		}
+	}
+	return nil
 }
 
 // eventually calls try until it succeeds or limit ends, and returns its last error.

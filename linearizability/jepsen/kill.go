@@ -28,7 +28,7 @@ func leader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 	if c.group != nil {
 		return []int{c.busiest(drawNodes(c, r, c.Len()))}, nil
 	}
-	ask, cancel := context.WithTimeout(ctx, statusTimeout)
+	ask, cancel := c.withTimeout(ctx, statusTimeout)
 	defer cancel()
 	i, err := c.Leader(ask, base.KeyspaceDefault)
 	if err != nil {

@@ -40,9 +40,10 @@ func stop(choose chooseNodes) func(context.Context, *Cluster, *base.Rand) (strin
 // replace returns a nemesis that deletes the stores of nodes. It does nothing unless all ranges have their replicas on current stores. Every
 // recovery waits for that, but another active nemesis may prevent it.
 func replace(choose chooseNodes) func(context.Context, *Cluster, *base.Rand) (string, func(context.Context) error, error) {
-	lose := applyTo("deleted the stores of", choose, (*Cluster).Lose, func(ctx context.Context, c *Cluster, i int) error { return c.Restart(ctx, i) })
+	admit := func(ctx context.Context, c *Cluster, i int) error { return c.admit(ctx, c.Nodes[i]) }
+	lose := applyTo("deleted the stores of", choose, (*Cluster).Lose, admit)
 	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
-		soon, cancel := context.WithTimeout(ctx, statusTimeout)
+		soon, cancel := c.withTimeout(ctx, statusTimeout)
 		defer cancel()
 		if err := c.waitReplicated(soon); err != nil {
 			return "nothing: some ranges may lack replicas", nil, nil
@@ -54,7 +55,7 @@ func replace(choose chooseNodes) func(context.Context, *Cluster, *base.Rand) (st
 // Stop sends SIGTERM to a node's process and waits for its end. The exit code must be 0. It does nothing if the process is paused or has ended.
 func (c *Cluster) Stop(i int) error { return c.Nodes[i].stop() }
 
-// Lose kills a node's process and removes its store. The next process joins as a new node with the same address.
+// Lose kills a node's process and removes its store. After admit, a new node joins at the same address.
 func (c *Cluster) Lose(i int) error {
 	if err := c.Kill(i); err != nil {
 		return err
@@ -65,7 +66,20 @@ func (c *Cluster) Lose(i int) error {
 	if !slices.Contains(n.args, replaceLost) {
 		n.args = append(n.args, replaceLost)
 	}
+	n.retired = true
 	return n.removeFiles()
+}
+
+// admit starts a node whose store is empty.
+func (c *Cluster) admit(ctx context.Context, n *Node) error {
+	token, err := c.joinToken(ctx)
+	if err != nil {
+		return err
+	}
+	n.mu.Lock()
+	n.retired, n.token = false, token
+	n.mu.Unlock()
+	return n.start()
 }
 
 // removeFiles removes the node's store, and the data of its database.
@@ -92,7 +106,7 @@ func (n *Node) stop() error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	// Ignore a process that another nemesis has killed.
-	if n.cmd != nil && !n.exitExpected && n.cmd.ProcessState.Exited() && !n.cmd.ProcessState.Success() {
+	if n.cmd != nil && !n.exitExpected && !n.leaving && n.cmd.ProcessState.Exited() && !n.cmd.ProcessState.Success() {
 		n.findings = append(n.findings, fmt.Errorf("%s stopped with %s after SIGTERM; end of its log:\n%s", n.Name, n.cmd.ProcessState, lastLines(n.Log, 10)))
 	}
 	return nil

@@ -92,7 +92,7 @@ func (c *Cluster) moveOnce(ctx context.Context, r *base.Rand) {
 	if d == nil || err != nil {
 		return
 	}
-	ask, cancel := context.WithTimeout(ctx, changeTimeout)
+	ask, cancel := c.withTimeout(ctx, changeTimeout)
 	all, err := c.nodeRecords(ask)
 	cancel()
 	if err != nil {
@@ -115,7 +115,7 @@ func (c *Cluster) moveOnce(ctx context.Context, r *base.Rand) {
 	if r.Int63n(2) == 0 {
 		op.Leader = able[r.Int63n(zones)]
 	}
-	wait, cancel := context.WithTimeout(ctx, moveTime)
+	wait, cancel := c.withTimeout(ctx, moveTime)
 	defer cancel()
 	id, err := c.startOperation(wait, op)
 	if err == nil && r.Int63n(5) == 0 { // the operation may be active or not started yet
@@ -131,7 +131,7 @@ func (c *Cluster) moveOnce(ctx context.Context, r *base.Rand) {
 	}
 	c.countChange(Changes{Moves: 1}, err)
 	if err != nil && id != 0 && ctx.Err() == nil {
-		undo, cancel := context.WithTimeout(ctx, changeTimeout)
+		undo, cancel := c.withTimeout(ctx, changeTimeout)
 		defer cancel()
 		_ = c.cancelOperation(undo, id) // otherwise the heal cancels it
 	}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -23,6 +24,9 @@ type Node struct {
 
 	binary string
 	args   []string
+	env    []string // added to the environment
+	token  string   // with which it joins a secure cluster
+	store  string   // directory of Cairn's store, which may be below Dir
 	enter  []string // command that runs the binary in the node's namespace; empty on the loopback interface
 
 	pprof    string   // address of the profiles; empty except in an endurance run
@@ -35,8 +39,9 @@ type Node struct {
 	done          chan struct{} // closed when the process has ended
 	exitRequested bool          // the harness has ended the process
 	exitExpected  bool          // a fault may end the process
+	leaving       bool          // the node may be removed from the cluster, which ends any of its processes
 	paused        bool
-	retired       bool    // the store has left the cluster, so no process may be started on it
+	retired       bool    // the store is lost or has left the cluster, so no process may be started on it
 	findings      []error // unexpected exits
 }
 
@@ -81,6 +86,7 @@ func (n *Node) start() error {
 	defer func() { _ = log.Close() }() // the process has its own file descriptor
 	line := append(append([]string{}, n.enter...), append([]string{n.binary}, n.args...)...)
 	cmd := exec.Command(line[0], line[1:]...)
+	cmd.Env = slices.Concat(os.Environ(), n.env, []string{"CAIRN_TOKEN=" + n.token})
 	cmd.Stdout, cmd.Stderr = log, log
 	// Kill the node if this process ends.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
@@ -98,7 +104,7 @@ func (n *Node) wait(cmd *exec.Cmd, done chan struct{}) {
 	err := cmd.Wait()
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if !n.exitRequested && !n.exitExpected {
+	if !n.exitRequested && !n.exitExpected && !n.leaving {
 		n.findings = append(n.findings, fmt.Errorf("%s ended unexpectedly (%v); end of its log:\n%s", n.Name, err, lastLines(n.Log, 10)))
 	}
 	close(done)

@@ -53,7 +53,7 @@ func (c *Cluster) callAny(ctx context.Context, what func(context.Context, cluste
 
 // setPolicy shortens the time after which suspect nodes are marked as failed.
 func (c *Cluster) setPolicy(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	ctx, cancel := c.withTimeout(ctx, startTimeout)
 	defer cancel()
 	err := c.callAny(ctx, func(ctx context.Context, cl clusterpb.ClusterClient) error {
 		now, err := cl.GetPolicy(ctx, &clusterpb.GetPolicyRequest{})
@@ -193,7 +193,7 @@ func opText(op *metapb.Operation) string {
 
 // runOperation starts an operation and waits for its success. It returns a *refusal if the cluster refuses it.
 func (c *Cluster) runOperation(ctx context.Context, op *metapb.Operation) error {
-	ctx, cancel := context.WithTimeout(ctx, operationTimeout)
+	ctx, cancel := c.withTimeout(ctx, operationTimeout)
 	defer cancel()
 	id, err := c.startOperation(ctx, op)
 	if err != nil {

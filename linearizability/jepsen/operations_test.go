@@ -222,7 +222,9 @@ func TestAskNode(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			cl := newFakeCluster(t, c.fake)
-			got, err := askNode(t.Context(), &askpb.AskRequest{Address: cl.Nodes[1].ClientAddr, Keyspace: "k", Key: []byte("a"), RangeId: 9, Generation: 4})
+			got, err := dialer{}.askNode(t.Context(), &askpb.AskRequest{
+				Address: cl.Nodes[1].ClientAddr, Keyspace: "k", Key: []byte("a"), RangeId: 9, Generation: 4,
+			})
 			if (err == nil) != (c.want != nil) || c.want.String() != got.String() && c.want != nil {
 				t.Errorf("got %v, error %v, want %v", got, err, c.want)
 			}

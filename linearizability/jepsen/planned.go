@@ -17,7 +17,7 @@ import (
 // joinOne starts the spare node, which joins the cluster. The heal decommissions it.
 func joinOne(ctx context.Context, c *Cluster, _ *base.Rand) (string, func(context.Context) error, error) {
 	n := c.spare
-	if err := n.start(); err != nil {
+	if err := c.admit(ctx, n); err != nil {
 		return "", nil, err
 	}
 	heal := func(ctx context.Context) error {
@@ -47,7 +47,7 @@ const firstReplicaTimeout = 10 * time.Second
 
 // waitForReplica waits until a node has a replica, and returns the number of its ranges.
 func (c *Cluster) waitForReplica(ctx context.Context, node uint64) int {
-	ctx, cancel := context.WithTimeout(ctx, firstReplicaTimeout)
+	ctx, cancel := c.withTimeout(ctx, firstReplicaTimeout)
 	defer cancel()
 	for {
 		ids, err := c.rangesOn(ctx, node, len(c.Nodes)+1)
@@ -75,7 +75,7 @@ func decommission(name string, choose chooseNodes) beginFunc {
 
 // decommissionNode decommissions a node and ends its process. If the cluster refuses, what describes the refusal.
 func (c *Cluster) decommissionNode(ctx context.Context, nemesis string, n *Node) (what string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, operationTimeout)
+	ctx, cancel := c.withTimeout(ctx, operationTimeout)
 	defer cancel()
 	r, err := c.nodeRecord(ctx, n)
 	if err != nil {
@@ -102,7 +102,7 @@ func (c *Cluster) rejoin(ctx context.Context, n *Node) error {
 	if err := c.removeStore(n); err != nil {
 		return err
 	}
-	if err := n.start(); err != nil {
+	if err := c.admit(ctx, n); err != nil {
 		return err
 	}
 	_, err := c.waitForRecord(ctx, n, "active", active)
@@ -116,7 +116,7 @@ func (c *Cluster) removeStore(n *Node) error {
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.retired = false
+	n.retired = true
 	return n.removeFiles()
 }
 
@@ -147,7 +147,7 @@ func recommission(ctx context.Context, c *Cluster, r *base.Rand) (string, func(c
 	}
 	n.expectExit(true)
 	moved := func(op *metapb.Operation) bool { return op.Total > 0 && op.Left < op.Total }
-	some, cancel := context.WithTimeout(ctx, operationTimeout)
+	some, cancel := c.withTimeout(ctx, operationTimeout)
 	defer cancel()
 	op, err := c.watchOperation(some, id, moved)
 	if err != nil {

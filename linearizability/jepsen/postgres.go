@@ -67,7 +67,7 @@ func (c *Cluster) addPostgres(ctx context.Context, cfg Config) error {
 	}
 	agent := filepath.Join(filepath.Dir(c.binary), agentProgram)
 	if cfg.Binary == "" {
-		if _, err := build(ctx, cfg.Dir, agentProgram); err != nil {
+		if _, err := c.build(ctx, agentProgram); err != nil {
 			return err
 		}
 	}

@@ -85,7 +85,7 @@ func (s *splitState) add(c Changes) {
 
 // CreateKeyspace creates a keyspace with many ranges.
 func (c *Cluster) CreateKeyspace(ctx context.Context, name string) (id base.KeyspaceID, err error) {
-	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	ctx, cancel := c.withTimeout(ctx, startTimeout)
 	defer cancel()
 	for {
 		for i := range c.Nodes {
@@ -119,9 +119,9 @@ func findKeyspace(ctx context.Context, cl clusterpb.ClusterClient, name string) 
 
 // callNode sends a request to the Cluster service of a node, with a timeout.
 func (c *Cluster) callNode(ctx context.Context, i int, limit time.Duration, what func(context.Context, clusterpb.ClusterClient) error) error {
-	ctx, cancel := context.WithTimeout(ctx, limit)
+	ctx, cancel := c.withTimeout(ctx, limit)
 	defer cancel()
-	conn, err := membership.Dial(c.Nodes[i].ClientAddr)
+	conn, err := membership.DialerWith(c.transport())(c.Nodes[i].ClientAddr)
 	if err != nil {
 		return err
 	}

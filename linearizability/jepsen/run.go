@@ -30,7 +30,9 @@ type Options struct {
 	Length    time.Duration
 	Seed      uint64
 	Limits    Limits
-	MinOK     int // successful operations that the run needs to pass; it repeats stages to reach them
+	Chores    []Chore // run beside the workloads
+	Finale    []Chore // run once each, after all other checks
+	MinOK     int     // successful operations that the run needs to pass; it repeats stages to reach them
 	Logger    *slog.Logger
 }
 
@@ -47,6 +49,7 @@ const maxPasses = 3
 // run is the state of a run.
 type run struct {
 	Options
+	dialer
 	cluster        *Cluster
 	endpoints      func() []string             // addresses of the nodes
 	waitReplicated func(context.Context) error // waits until each range has its replicas
@@ -55,13 +58,14 @@ type run struct {
 	shards         keyspace // shard group of the database, if there is one
 	gauges         *gauges  // nil except in an endurance run
 
-	report    *Report
-	start     time.Time
-	meter     *meter
-	marks     *leaderLog
-	ids       atomic.Int64
-	unknown   []*linearizability.Op // writes of previous stages with an unknown outcome
-	savedData []stageData           // data of previous stages, which must not change
+	report      *Report
+	start       time.Time
+	meter       *meter
+	marks       *leaderLog
+	ids         atomic.Int64
+	unknown     []*linearizability.Op // writes of previous stages with an unknown outcome
+	unrecovered bool                  // the last round did not wait for the recovery
+	savedData   []stageData           // data of previous stages, which must not change
 }
 
 // Run runs all stages on a started cluster and writes the report, which contains the result. It returns an error if there is no report. If ctx ends,
@@ -80,7 +84,15 @@ func Run(ctx context.Context, c *Cluster, o Options) (*Report, error) {
 }
 
 func newRun(c *Cluster, o Options) *run {
-	r := &run{Options: o, cluster: c, endpoints: func() []string { return endpoints(c) }, waitReplicated: c.waitReplicated, waitCovered: c.waitCovered, start: time.Now()}
+	r := &run{
+		Options:        o,
+		dialer:         c.dialer,
+		cluster:        c,
+		endpoints:      func() []string { return endpoints(c) },
+		waitReplicated: c.waitReplicated,
+		waitCovered:    c.waitCovered,
+		start:          time.Now(),
+	}
 	r.meter, r.marks = newMeter(r.start), newMarks(r.start)
 	r.report = &Report{
 		Version: ReportVersion, Name: o.Name, Seed: o.Seed, Started: r.start.Round(time.Second), Nodes: c.Len(),
@@ -110,8 +122,12 @@ func (r *run) runStages(ctx context.Context, stages []stage) (*Report, error) {
 	watchCtx, stopWatch := context.WithCancel(ctx)
 	watched := make(chan struct{})
 	go func() {
-		r.marks.watch(watchCtx, func(ctx context.Context) (int, error) { return r.cluster.Leader(ctx, base.KeyspaceDefault) })
-		close(watched)
+		defer close(watched)
+		if r.cluster.machines == nil { // in virtual time, polling would cost more than the workloads
+			r.marks.watch(watchCtx, func(ctx context.Context) (int, error) {
+				return r.cluster.Leader(ctx, base.KeyspaceDefault)
+			})
+		}
 	}()
 	loop := r.repeat
 	if r.cluster.endurance {
@@ -189,6 +205,7 @@ func (r *run) finalChecks(ctx context.Context, ran, stages int) {
 		r.ranges(ctx)
 		r.checkHealthy(ctx)
 		r.checkOperations()
+		r.finishChores(ctx)
 	}
 	if r.cluster.admin != nil {
 		r.cluster.admin.finish(r.report)
@@ -236,7 +253,8 @@ func (r *run) checkOperations() {
 	defer r.cluster.mu.Unlock()
 	r.report.NemesisOperations = r.cluster.operations
 	for name, a := range r.report.NemesisOperations {
-		if a.Done == 0 && a.Refused > 0 {
+		// A drawn scenario may ask for the impossible, such as a decommission of one of three nodes.
+		if a.Done == 0 && a.Refused > 0 && r.cluster.machines == nil {
 			r.report.fail(-1, "nemeses have an effect", "all %[2]d operations of %[1]s were refused: %[3]s", name, a.Refused, a.Last)
 		}
 	}

@@ -174,7 +174,7 @@ func (r *run) saveData(ctx context.Context, number int, l *clientPool, ks keyspa
 	defer cancel()
 	k := stageData{stage: number, keyspace: ks, prefix: stagePrefix(number), maybe: written(l.record.unfinished())}
 	for i, address := range l.endpoints() {
-		own, err := readFrom(limit, address, ks, k.prefix, k.content)
+		own, err := r.readFrom(limit, address, ks, k.prefix, k.content)
 		if err != nil {
 			return k, fmt.Errorf("reading all keys from node %d: %w", i+1, err)
 		}
@@ -197,9 +197,11 @@ func (r *run) saveData(ctx context.Context, number int, l *clientPool, ks keyspa
 
 // readFrom reads a prefix from one node, and retries until it succeeds. If like is not nil, it waits until the replica has caught up, and then reads
 // from it at the revision of like.
-func readFrom(limit context.Context, address string, ks keyspace, prefix string, like *snapshot) (*snapshot, error) {
+func (d dialer) readFrom(
+	limit context.Context, address string, ks keyspace, prefix string, like *snapshot,
+) (*snapshot, error) {
 	for {
-		got, err := readOnce(limit, address, ks, prefix, like)
+		got, err := d.readOnce(limit, address, ks, prefix, like)
 		if err == nil {
 			return got, nil
 		}
@@ -209,11 +211,13 @@ func readFrom(limit context.Context, address string, ks keyspace, prefix string,
 	}
 }
 
-func readOnce(ctx context.Context, address string, ks keyspace, prefix string, like *snapshot) (*snapshot, error) {
+func (d dialer) readOnce(
+	ctx context.Context, address string, ks keyspace, prefix string, like *snapshot,
+) (*snapshot, error) {
 	if ks.group != nil {
 		return ks.group.read(ctx, prefix)
 	}
-	k, err := dial(ctx, address, ks)
+	k, err := d.dial(ctx, address, ks)
 	if err != nil {
 		return nil, err
 	}
@@ -260,7 +264,7 @@ func (k stageData) checkUnchanged(ctx context.Context, r *run) error {
 	limit, cancel := context.WithTimeout(ctx, r.Limits.Recovery)
 	defer cancel()
 	all := r.endpoints()
-	now, err := readFrom(limit, all[k.stage%len(all)], k.keyspace, k.prefix, nil)
+	now, err := r.readFrom(limit, all[k.stage%len(all)], k.keyspace, k.prefix, nil)
 	if err != nil {
 		return err
 	}

@@ -27,7 +27,16 @@ func (r *run) stage(ctx context.Context, s stage) bool {
 		r.report.fail(s.Number, "harness", "%v", err)
 		return false
 	}
-	l := &clientPool{endpoints: r.endpoints, record: record, meter: r.meter, calls: newMeter(time.Now()), pause: r.Pause, ids: &r.ids, workloads: r.workloads(s.Number)}
+	l := &clientPool{
+		dialer:    r.dialer,
+		endpoints: r.endpoints,
+		record:    record,
+		meter:     r.meter,
+		calls:     newMeter(time.Now()),
+		pause:     r.Pause,
+		ids:       &r.ids,
+		workloads: r.workloads(s.Number),
+	}
 	if r.cluster != nil {
 		r.cluster.splits.reset(func(rand *base.Rand) []byte { return l.drawSplitKey(r.manyRanges.id, rand) })
 	}
@@ -124,7 +133,9 @@ func (r *run) drive(ctx context.Context, s stage, l *clientPool, rep *StageRepor
 		close(ended)
 	}()
 	var p phases
+	stopChores := r.startChores(ctx, rand)
 	err := r.withAdmin(ctx, rand, &p, func() error { return r.rounds(ctx, s, l, rand, rep, &p) })
+	stopChores()
 	close(stop)
 	<-ended
 	r.rates(s, rep, p)
@@ -203,7 +214,7 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 	var active []Band
 	var failed error
 	if r.cluster != nil {
-		r.cluster.concurrent.Store(len(rd.Nemeses) > 1)
+		r.cluster.concurrent.Store(len(rd.Nemeses) > 1 || r.unrecovered)
 		if admin := r.cluster.admin; admin != nil {
 			admin.paused.Store(true)
 			defer admin.paused.Store(false)
@@ -211,7 +222,7 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 	}
 	for _, n := range rd.Nemeses {
 		at := r.now()
-		did, heal, err := begin(ctx, n, r.cluster, rand)
+		did, heal, err := r.begin(ctx, n, rand)
 		if heal != nil {
 			heals = append(heals, heal)
 			active = append(active, Band{From: at, Name: n.Name, What: did})
@@ -226,9 +237,12 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 	if failed == nil && !pause(ctx, nil, rd.Hold) {
 		failed = errInterrupted
 	}
+	if failed == nil && r.cluster != nil {
+		r.cluster.checkProblemReported(ctx, rd, out.What)
+	}
 	out.Heal = r.now()
-	for i, heal := range heals {
-		if err := healed(ctx, heal); err != nil {
+	for i, heal := range slices.Backward(heals) {
+		if err := r.healed(ctx, heal); err != nil {
 			failed = errors.Join(failed, fmt.Errorf("cannot heal %s: %w", active[i].Name, err))
 		}
 		active[i].To = r.now()
@@ -236,7 +250,8 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 	r.report.Bands = append(r.report.Bands, active...)
 	out.Healed = r.now()
 	p.fault = append(p.fault, interval{from, time.Since(r.start)})
-	if failed == nil && !rd.Prelude {
+	r.Logger.Info("fault healed", "nemesis", names(rd.Nemeses))
+	if r.unrecovered = rd.Prelude; failed == nil && !rd.Prelude {
 		failed = r.recover(ctx, l)
 	}
 	out.Recovered = r.now()
@@ -247,14 +262,14 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 }
 
 // begin and healed call a nemesis with a timeout. healed also runs after an interruption, so that no fault remains on this machine.
-func begin(ctx context.Context, n Nemesis, c *Cluster, rand *base.Rand) (string, func(context.Context) error, error) {
-	ctx, cancel := context.WithTimeout(ctx, nemesisTimeout)
+func (r *run) begin(ctx context.Context, n Nemesis, rand *base.Rand) (string, func(context.Context) error, error) {
+	ctx, cancel := r.withTimeout(ctx, nemesisTimeout)
 	defer cancel()
-	return n.Begin(ctx, c, rand)
+	return n.Begin(ctx, r.cluster, rand)
 }
 
-func healed(ctx context.Context, heal func(context.Context) error) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), nemesisTimeout)
+func (r *run) healed(ctx context.Context, heal func(context.Context) error) error {
+	ctx, cancel := r.withTimeout(context.WithoutCancel(ctx), nemesisTimeout)
 	defer cancel()
 	return heal(ctx)
 }

@@ -20,7 +20,8 @@ type stage struct {
 	Length time.Duration // total length: a fast recovery leaves more time without faults
 }
 
-// round is a time without faults, followed by nemeses that are injected one after the other, held, and healed in the same order.
+// round is a time without faults, followed by nemeses that are injected one after the other, held, and
+// healed in the reverse order.
 type round struct {
 	Quiet   time.Duration
 	Nemeses []Nemesis

@@ -46,6 +46,7 @@ const (
 
 // shardGroup is the shard group of a cluster, with a client.
 type shardGroup struct {
+	dialer
 	id     base.KeyspaceID
 	cairn  *goclient.Client
 	routes *goclient.ShardMap
@@ -60,7 +61,7 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 	if cfg.Database == Postgres {
 		return c.addPostgres(ctx, cfg)
 	}
-	binary, err := build(ctx, cfg.Dir, "shardkv")
+	binary, err := c.build(ctx, "shardkv")
 	if err != nil {
 		return err
 	}
@@ -84,21 +85,25 @@ func (c *Cluster) addDatabases(ctx context.Context, cfg Config) error {
 func (c *Cluster) addDatabase(n *Node, mode Database, binary, endpoint string) {
 	n.endpoint = endpoint
 	serve := []string{"serve", "--dir", n.Dir, "--group", groupName, "--listen", endpoint}
+	n.store = filepath.Join(n.Dir, "cairn")
 	if mode == Embedded || mode == Mixed && n.Index%2 == 1 {
 		n.binary = binary
-		n.args = append(serve, "--cairn", n.ClientAddr, "--join", strings.Join(endpoints(c), ","), "--locality", "zone="+zone(n.Index), "--unsafe-testing", "--insecure")
+		n.args = append(serve, "--cairn", n.ClientAddr, "--join", strings.Join(endpoints(c), ","),
+			"--locality", "zone="+zone(n.Index), "--unsafe-testing")
+		n.args = append(n.args, c.securityFlags()...)
 		return
 	}
 	socket := filepath.Join(c.sockets, n.Name, "agent.sock")
-	n.args[slices.Index(n.args, n.Dir)] = filepath.Join(n.Dir, "cairn")
+	n.args[slices.Index(n.args, n.Dir)] = n.store
 	n.args = append(n.args, "--agent", fmt.Sprintf("group=%s,socket=%s,endpoint=%s", groupName, socket, endpoint))
 	n.agent = &Node{Name: n.Name + "-agent", Log: n.Dir + "-agent.log", binary: binary, args: append(serve, "--socket", socket), enter: n.enter}
+	n.agent.env = n.env
 }
 
 // otherAddresses returns a further address of each node. On the loopback interface, it has a free port instead of the given one.
 func (c *Cluster) otherAddresses(port string) (out []string, err error) {
 	nodes := c.allNodes()
-	if c.network == nil {
+	if c.links == nil {
 		return freeport.Reserve(len(nodes))
 	}
 	for _, n := range nodes {
@@ -119,18 +124,18 @@ func (n *Node) databaseDir() string { return filepath.Join(n.Dir, "data") }
 
 // createShardGroup creates the group, and waits until its shards have all copies.
 func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	ctx, cancel := c.withTimeout(ctx, startTimeout)
 	defer cancel()
 	for _, n := range c.Nodes {
 		if _, err := c.waitForRecord(ctx, n, "active", active); err != nil {
 			return err
 		}
 	}
-	g := &shardGroup{shards: shardIDs(groupShards), workloads: cfg.Database.Workloads()}
+	g := &shardGroup{dialer: c.dialer, shards: shardIDs(groupShards), workloads: cfg.Database.Workloads()}
 	if cfg.Database == Postgres {
 		g.shards = shardIDs(postgresShards)
 	}
-	if g.cairn, err = goclient.New(goclient.Config{Endpoints: endpoints(c), DialTimeout: dialTimeout}); err != nil {
+	if g.cairn, err = c.newClient("", dialTimeout); err != nil {
 		return err
 	}
 	record, err := g.cairn.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{Shards: uint32(len(g.shards))})

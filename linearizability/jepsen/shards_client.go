@@ -83,7 +83,7 @@ func (m *staleRoutes) Route(id shard.ID) goclient.ShardRoute {
 
 // call executes a request on the shard of a key.
 func (g *shardGroup) call(ctx context.Context, key []byte, req proto.Message) (proto.Message, error) {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	ctx, cancel := g.withTimeout(ctx, requestTimeout)
 	defer cancel()
 	id, txn := goclient.ShardOf(string(key), len(g.shards)), &kvpb.Txn{}
 	translate(txn, req)
@@ -170,7 +170,7 @@ func (g *shardGroup) read(ctx context.Context, prefix string) (*snapshot, error)
 
 // probe writes a key that no workload uses.
 func (g *shardGroup) probe(ctx context.Context, id shard.ID) error {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	ctx, cancel := g.withTimeout(ctx, requestTimeout)
 	defer cancel()
 	_, err := g.kv.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(probeKey)}}})
 	return err

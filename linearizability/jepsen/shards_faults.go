@@ -52,7 +52,7 @@ func apart(verb string, do func(*Node) error) beginFunc {
 
 // checkFailover records a violation unless the shards serve soon.
 func (c *Cluster) checkFailover(ctx context.Context, after string, ids []shard.ID) {
-	soon, cancel := context.WithTimeout(ctx, zoneTimeout)
+	soon, cancel := c.withTimeout(ctx, zoneTimeout)
 	defer cancel()
 	if err := c.group.waitServing(soon, ids); err != nil {
 		c.violated("shards with a majority serve", "%s; %s later %v", after, zoneTimeout, err)

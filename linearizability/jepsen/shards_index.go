@@ -74,7 +74,7 @@ func loseIndex(ctx context.Context, c *Cluster, r *base.Rand) (string, func(cont
 // checkServing records a violation unless the shards serve soon, and then without an error for half of indexOutage.
 func (c *Cluster) checkServing(ctx context.Context, after string, ids []shard.ID) {
 	c.checkFailover(ctx, after, ids)
-	for i, start := 0, time.Now(); time.Since(start) < indexOutage/2 && pause(ctx, nil, appPause); i++ {
+	for i, start := 0, time.Now(); time.Since(start) < indexOutage/2 && pause(ctx, nil, c.probePause()); i++ {
 		if err := c.group.probe(ctx, ids[i%len(ids)]); err != nil {
 			c.violated("shards outlive the index", "%s; %s later a write failed: %v", after, time.Since(start).Round(time.Second), err)
 			return

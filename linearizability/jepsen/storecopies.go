@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"strings"
 	"time"
 
@@ -47,14 +48,14 @@ func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(co
 	if err != nil {
 		return "", nil, err
 	}
-	client, err := goclient.New(goclient.Config{Endpoints: endpoints(c), DialTimeout: statusTimeout})
+	client, err := c.newClient("", statusTimeout)
 	if err != nil {
 		return "", nil, err
 	}
 	value := fmt.Appendf(nil, "after start %d of n%d", rec.Incarnation, rec.NodeId)
 	heal := func(ctx context.Context) error {
 		defer func() { _ = client.Close() }() // no call is in progress
-		err := errors.Join(c.Lose(two[0]), c.Restart(ctx, two[0]), c.Restart(ctx, down))
+		err := errors.Join(c.Lose(two[0]), c.Restart(ctx, down), c.admit(ctx, n))
 		if err == nil {
 			_, err = c.waitForRecord(ctx, n, "a new node", func(now *metapb.NodeRecord) bool { return active(now) && now.NodeId != rec.NodeId })
 		}
@@ -94,7 +95,8 @@ func (n *Node) copyStore() (restore func() error, err error) {
 		return nil, err
 	}
 	backup := n.Dir + ".copy"
-	if err := errors.Join(os.RemoveAll(backup), os.CopyFS(backup, os.DirFS(n.Dir))); err != nil {
+	socket := filepath.Join(n.store, adminSocket) // it cannot be copied
+	if err := errors.Join(os.RemoveAll(backup), os.RemoveAll(socket), os.CopyFS(backup, os.DirFS(n.Dir))); err != nil {
 		return nil, err
 	}
 	return func() error { return errors.Join(os.RemoveAll(n.Dir), os.Rename(backup, n.Dir)) }, nil

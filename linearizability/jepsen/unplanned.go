@@ -34,7 +34,7 @@ func failOne(ctx context.Context, c *Cluster, r *base.Rand) (string, func(contex
 		})
 		return err
 	}
-	wait, cancel := context.WithTimeout(ctx, operationTimeout)
+	wait, cancel := c.withTimeout(ctx, operationTimeout)
 	defer cancel()
 	_, err = c.waitForRecord(wait, n, "failed", func(r *metapb.NodeRecord) bool {
 		return r.State == metapb.NodeState_NODE_STATE_FAILED && r.Epoch > rec.Epoch
@@ -69,7 +69,7 @@ func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, func(conte
 			lost = append(lost, i)
 		}
 	}
-	wait, cancel := context.WithTimeout(ctx, operationTimeout)
+	wait, cancel := c.withTimeout(ctx, operationTimeout)
 	err = c.waitSpread(wait, lost)
 	cancel()
 	if what, err := c.countOperation("lose-zone", err); err != nil || what != "" {
@@ -91,7 +91,7 @@ func loseZone(ctx context.Context, c *Cluster, r *base.Rand) (string, func(conte
 		}
 	}
 	killed := time.Now()
-	soon, cancel := context.WithTimeout(ctx, zoneTimeout)
+	soon, cancel := c.withTimeout(ctx, zoneTimeout)
 	defer cancel()
 	if err := k.waitForAll(soon, killed); err != nil && c.onlyNemesis() {
 		c.violated("service survives the loss of a zone", "no recovery within %s of the loss of zone %s: %v: %v", zoneTimeout, z, err, k.errors)
@@ -143,7 +143,7 @@ func (c *Cluster) waitSpread(ctx context.Context, on []int) error {
 
 // twoOfThree chooses two nodes with a replica of the clients' range, or any two nodes if the replicas are unknown.
 func twoOfThree(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-	ask, cancel := context.WithTimeout(ctx, statusTimeout)
+	ask, cancel := c.withTimeout(ctx, statusTimeout)
 	defer cancel()
 	order := drawNodes(c, r, c.Len())
 	st, err := c.status(ask, order[0])

@@ -201,14 +201,14 @@ type streams struct {
 	shared map[string]*watchStream
 }
 
-func (x *streams) get(ctx context.Context, address string, ks keyspace) (*watchStream, error) {
+func (x *streams) get(ctx context.Context, d dialer, address string, ks keyspace) (*watchStream, error) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	name := address + " " + ks.name
 	if s := x.shared[name]; s != nil && !s.isBroken() {
 		return s, nil
 	}
-	k, err := dial(ctx, address, ks)
+	k, err := d.dial(ctx, address, ks)
 	if err != nil {
 		return nil, err
 	}
@@ -240,7 +240,7 @@ func (c *caller) follow(ctx context.Context, req *followpb.FollowRequest) (*foll
 		err error
 	)
 	if req.Shared {
-		s, err = c.load.streams.get(ctx, c.conn.address, c.keyspace)
+		s, err = c.load.streams.get(ctx, c.load.dialer, c.conn.address, c.keyspace)
 	} else if s, err = openStream(c.conn, nil); err == nil {
 		defer s.cancel()
 	}
@@ -261,7 +261,7 @@ func (c *caller) follow(ctx context.Context, req *followpb.FollowRequest) (*foll
 
 // recordWatch records the responses of a watch until an end condition of the request holds. It returns an error if the watch was not created.
 func (l *clientPool) recordWatch(ctx context.Context, s *watchStream, f *activeWatch, req *followpb.FollowRequest, log *linearizability.WatchRecorder) error {
-	limit := time.NewTimer(requestTimeout)
+	limit := time.NewTimer(l.stretch(requestTimeout))
 	if req.ForMicros > 0 {
 		limit.Reset(micros(req.ForMicros))
 	}

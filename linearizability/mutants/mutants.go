@@ -8,7 +8,8 @@
 //	Reproduces: the bug of this or another system that it stands for
 //	Test: arguments of go test that find it, such as ./meta/apply -run ^TestStories$
 //
-// followed by a unified diff. Test is optional and may be repeated. The simulator finds mutants without it.
+// followed by a unified diff. Test is optional and may be repeated. The simulator finds mutants without it, unless they
+// have the line "Search: virtual": those are for jepsen search --plant.
 package mutants
 
 import (
@@ -30,6 +31,7 @@ type Mutant struct {
 	Effect     string     // what goes wrong
 	Reproduces string     // the bug that it stands for
 	Tests      [][]string // arguments of go test that find it
+	Virtual    bool       // it lies in code that only real nodes run
 	Files      []Patch
 }
 
@@ -68,24 +70,37 @@ func Load(root string) ([]*Mutant, error) {
 	return all, nil
 }
 
-// Overlay writes the mutant's files into dir, and returns the argument of the Go command's flag -overlay that builds them.
-func (m *Mutant) Overlay(root, dir string) (string, error) {
-	replace := make(map[string]string)
+// Sources returns the text of the files that the mutant changes, by absolute path.
+func (m *Mutant) Sources(root string) (map[string]string, error) {
+	sources := make(map[string]string)
 	for i := range m.Files {
-		f := &m.Files[i]
-		from, to := filepath.Join(root, f.Path), filepath.Join(dir, strings.ReplaceAll(f.Path, "/", "_"))
-		old, err := os.ReadFile(from)
+		path := filepath.Join(root, m.Files[i].Path)
+		old, err := os.ReadFile(path)
 		if err != nil {
+			return nil, err
+		}
+		changed, err := m.Files[i].Apply(string(old))
+		if err != nil {
+			return nil, fmt.Errorf("%s: %w", m.Name, err)
+		}
+		sources[path] = changed.New()
+	}
+	return sources, nil
+}
+
+// Overlay writes the mutant's files into dir, and returns the argument of the Go command's flag -overlay that builds
+// them.
+func (m *Mutant) Overlay(root, dir string) (string, error) {
+	sources, err := m.Sources(root)
+	if err != nil {
+		return "", err
+	}
+	replace := make(map[string]string)
+	for path, text := range sources {
+		replace[path] = filepath.Join(dir, strings.ReplaceAll(strings.TrimPrefix(path, root), "/", "_"))
+		if err := os.WriteFile(replace[path], []byte(text), 0o644); err != nil {
 			return "", err
 		}
-		changed, err := f.Apply(string(old))
-		if err != nil {
-			return "", fmt.Errorf("%s: %w", m.Name, err)
-		}
-		if err := os.WriteFile(to, []byte(changed.New()), 0o644); err != nil {
-			return "", err
-		}
-		replace[from] = to
 	}
 	raw, err := json.Marshal(map[string]any{"Replace": replace})
 	if err != nil {

@@ -15,6 +15,8 @@ type Patch struct {
 // contextLines is the number of unchanged lines around each change in a formatted patch.
 const contextLines = 3
 
+const virtualLine = "Search: virtual"
+
 // parse reads a patch with its description.
 func parse(text string) (*Mutant, error) {
 	m := &Mutant{}
@@ -28,6 +30,8 @@ func parse(text string) (*Mutant, error) {
 			m.Reproduces = v
 		} else if v, ok := strings.CutPrefix(line, "Test: "); ok {
 			m.Tests = append(m.Tests, strings.Fields(v))
+		} else if line == virtualLine {
+			m.Virtual = true
 		} else if line != "" {
 			m.Effect = strings.TrimSpace(m.Effect + " " + line)
 		}

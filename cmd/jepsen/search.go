@@ -1,0 +1,249 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"iter"
+	"math"
+	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/cairndb/cairn/linearizability/jepsen"
+	"github.com/cairndb/cairn/linearizability/mutants"
+)
+
+// buildFlags select the binary that plays scenarios.
+type buildFlags struct {
+	dir, plant string
+	cover      bool
+}
+
+func (f *buildFlags) register(c *cobra.Command) {
+	c.Flags().StringVar(&f.dir, "report", filepath.Join("out", "virtual"), "`DIR` for the reports, and for the binary")
+	c.Flags().StringVar(&f.plant, "plant", "", "build the nodes with the planted bug `NAME` of "+mutants.Dir)
+}
+
+func (f *buildFlags) build(ctx context.Context) (*jepsen.Player, error) {
+	root, err := mutants.Root()
+	if err != nil {
+		return nil, err
+	}
+	var planted map[string]string
+	if f.plant != "" {
+		all, err := mutants.Load(root)
+		if err != nil {
+			return nil, err
+		}
+		i := slices.IndexFunc(all, func(m *mutants.Mutant) bool { return m.Name == f.plant })
+		if i < 0 {
+			return nil, usagef("unknown --plant %s: there is no %s/%[1]s.patch", f.plant, mutants.Dir)
+		}
+		if planted, err = all[i].Sources(root); err != nil {
+			return nil, err
+		}
+	}
+	player, err := jepsen.Build(ctx, root, f.dir, planted, f.cover)
+	if err == nil && f.cover {
+		dir := filepath.Join(filepath.Dir(player.Binary), "cover")
+		player.Env, err = []string{"GOCOVERDIR=" + dir}, os.MkdirAll(dir, 0o755)
+	}
+	return player, err
+}
+
+// searchFlags are the flags of search.
+type searchFlags struct {
+	buildFlags
+	first, seeds     uint64
+	nodes, workers   int
+	length, cpu      time.Duration
+	twice, keepGoing bool
+	verbose          bool
+}
+
+func newSearch(out io.Writer) *cobra.Command {
+	f := &searchFlags{}
+	c := &cobra.Command{
+		Use:   "search [SCENARIO_FILE…]",
+		Short: "Run many clusters of real nodes in virtual time, each drawn from a seed",
+		Long: `Run clusters of real nodes in virtual time. Each seed draws a cluster, its workloads, faults and
+operators, and the schedule of all goroutines. With scenario files,
+a seed draws only what a file leaves open.
+
+Run it in the source tree. The first run compiles every package again, which takes some minutes.`,
+		Example: `  jepsen search --seeds 100
+  jepsen search --first 5000 --for 1h --keep-going
+  jepsen search --seeds 20 linearizability/jepsen/testdata/scenarios/*.json
+  jepsen search --plant reading-late-unlock --cpu 5m`,
+		RunE: func(c *cobra.Command, files []string) error { return f.run(c.Context(), out, files) },
+	}
+	fs := c.Flags()
+	fs.SortFlags = false
+	fs.Uint64Var(&f.first, "first", 1, "the first `SEED`")
+	fs.Uint64Var(&f.seeds, "seeds", 0, "stop after `N` seeds, or N for each file")
+	fs.DurationVar(&f.length, "for", 0, "start no seed after this `DURATION`")
+	fs.DurationVar(&f.cpu, "cpu", 0, "start no seed after this `DURATION` of CPU time")
+	fs.IntVar(&f.nodes, "nodes", 0, "number of nodes (default: 3 to 9)")
+	fs.IntVar(&f.workers, "workers", runtime.NumCPU(), "number of seeds that run at a time")
+	fs.BoolVar(&f.twice, "twice", false, "run each seed twice, and fail if the runs differ")
+	fs.BoolVar(&f.keepGoing, "keep-going", false, "continue after a failure")
+	fs.BoolVar(&f.cover, "cover", false, "collect the coverage of node/... in the folder cover of --report")
+	fs.BoolVarP(&f.verbose, "verbose", "v", false, "print the hash of each seed")
+	f.register(c)
+	return c
+}
+
+func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) error {
+	if f.seeds == 0 && f.length <= 0 && f.cpu <= 0 || f.workers < 1 {
+		return usagef("a search needs a worker, and an end: give --seeds, --for or --cpu")
+	}
+	scenarios, err := f.scenarios(files)
+	if err != nil {
+		return &usageError{err}
+	}
+	player, err := f.build(ctx)
+	if err != nil {
+		return err
+	}
+	start, search := time.Now(), &jepsen.Search{Player: player, Dir: f.dir, Workers: f.workers, Twice: f.twice}
+	search.Played = func(s jepsen.Scenario, o *jepsen.Outcome, sum *jepsen.Summary) bool {
+		if len(o.Failures) > 0 {
+			printOutcome(out, s, o, 1)
+			fmt.Fprintf(out, "  next: jepsen replay %s\n", filepath.Join(search.ReportDir(s.Seed), "scenario.json"))
+		} else if f.verbose {
+			printOutcome(out, s, o, 0)
+		}
+		return (f.keepGoing || len(sum.Failed) == 0) && (f.length == 0 || time.Since(start) < f.length) &&
+			(f.cpu == 0 || sum.CPU < f.cpu)
+	}
+	sum, err := search.Run(ctx, scenarios)
+	fmt.Fprintf(out, "%d of %d seeds failed %v; %.1f virtual hours in %.1f CPU minutes\n",
+		len(sum.Failed), sum.Played, sum.Failed, sum.Virtual.Hours(), sum.CPU.Minutes())
+	if err == nil && len(sum.Failed) > 0 {
+		err = errNotPassed
+	}
+	return err
+}
+
+// scenarios returns the scenarios of the search. Each has another seed.
+func (f *searchFlags) scenarios(files []string) (iter.Seq[jepsen.Scenario], error) {
+	var given []jepsen.Scenario
+	for _, file := range files {
+		s, err := jepsen.ReadScenario(file)
+		if err != nil {
+			return nil, err
+		}
+		given = append(given, s)
+	}
+	if s := jepsen.Draw(f.first, f.nodes); s.Validate() != nil {
+		return nil, fmt.Errorf("--nodes %d: %w", f.nodes, s.Validate())
+	}
+	count := uint64(math.MaxUint64)
+	if f.seeds > 0 {
+		count = f.seeds * uint64(max(1, len(given)))
+	}
+	return func(yield func(jepsen.Scenario) bool) {
+		for i := range count {
+			s := jepsen.Draw(f.first+i, f.nodes)
+			if len(given) > 0 {
+				s = given[i%uint64(len(given))]
+				s.Seed = f.first + i
+			}
+			if !yield(s) {
+				return
+			}
+		}
+	}, nil
+}
+
+// printOutcome prints a line about a scenario, and the first lines of at most the given number of failures.
+func printOutcome(out io.Writer, s jepsen.Scenario, o *jepsen.Outcome, failures int) {
+	verdict := "passed"
+	if len(o.Failures) > 0 {
+		verdict = "FAILED"
+	}
+	fmt.Fprintf(out, "seed %d %s: hash %s, %s virtual, %s CPU\n", s.Seed, verdict, o.Hash,
+		o.Virtual.Round(time.Second), o.CPU.Round(100*time.Millisecond))
+	for _, f := range o.Failures[:min(failures, len(o.Failures))] {
+		fmt.Fprintf(out, "  %s: %.400s\n", f.Checker, strings.ReplaceAll(f.What, "\n", "; "))
+	}
+}
+
+func newReplay(out io.Writer) *cobra.Command {
+	var f buildFlags
+	var shrinkFor time.Duration
+	c := &cobra.Command{
+		Use:   "replay SEED|SCENARIO_FILE",
+		Short: "Run one scenario in virtual time, and shrink it if it fails",
+		Long: `Run one scenario in virtual time, and write its report with the merged log of all nodes. If it fails,
+search for a smaller scenario that fails the same check, and write its report, too.`,
+		Example: "  jepsen replay 17\n  jepsen replay out/virtual/17/scenario.json --shrink-for 0",
+		Args:    cobra.ExactArgs(1),
+	}
+	c.Flags().DurationVar(&shrinkFor, "shrink-for", 5*time.Minute, "`DURATION` of the search for a smaller scenario")
+	f.register(c)
+	c.RunE = func(c *cobra.Command, args []string) error {
+		seed, err := strconv.ParseUint(args[0], 10, 64)
+		s := jepsen.Draw(seed, 0)
+		if err != nil {
+			if s, err = jepsen.ReadScenario(args[0]); err != nil {
+				return &usageError{err}
+			}
+		}
+		player, err := f.build(c.Context())
+		if err != nil {
+			return err
+		}
+		return replay(c.Context(), out, player, s, filepath.Join(f.dir, fmt.Sprint(s.Seed)), shrinkFor)
+	}
+	return c
+}
+
+func replay(
+	ctx context.Context, out io.Writer, p *jepsen.Player, s jepsen.Scenario, dir string, shrinkFor time.Duration,
+) error {
+	show := func(s jepsen.Scenario, dir string) (*jepsen.Outcome, error) {
+		fmt.Fprintln(out, s)
+		o, err := p.Play(ctx, s, dir)
+		if err == nil {
+			printOutcome(out, s, o, len(o.Failures))
+			fmt.Fprintf(out, "%s: scenario.json, merged.log, index.html\n", dir)
+		}
+		return o, err
+	}
+	o, err := show(s, dir)
+	if err != nil || len(o.Failures) == 0 {
+		return err
+	}
+	limit, cancel := context.WithTimeout(ctx, shrinkFor)
+	defer cancel()
+	steps, dir := 0, filepath.Join(dir, "shrunk")
+	s = p.Shrink(limit, s, o.Failures[0].Checker, dir, func(s jepsen.Scenario) {
+		steps++
+		fmt.Fprintf(out, "shrunk to %d nodes, %d rounds, %d workloads and %d chores\n",
+			s.Nodes, len(s.Rounds), len(s.Workloads), len(s.Chores))
+	})
+	if steps > 0 {
+		if _, err := show(s, dir); err != nil {
+			return err
+		}
+	}
+	return errNotPassed
+}
+
+// newPlay returns the command that search and replay run for each scenario.
+func newPlay() *cobra.Command {
+	return &cobra.Command{
+		Use:    "play",
+		Hidden: true,
+		Args:   cobra.NoArgs,
+		RunE:   func(*cobra.Command, []string) error { return jepsen.Play() },
+	}
+}

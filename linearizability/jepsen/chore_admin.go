@@ -1,0 +1,220 @@
+package jepsen
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/cairndb/cairn/api/metapb"
+	goclient "github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// fileDocument is the document that nodes started with cairn start write to Node.configFile.
+const fileDocument = "app"
+
+func (n *Node) configFile() string { return n.Dir + ".yaml" }
+
+// completeSettings matches each version of fileDocument as a node writes it.
+var completeSettings = regexp.MustCompile(`(?s)first: \w+\n.*last: \w+\n$`)
+
+// rollOut stores a new version of a document, and rolls it out. It may pause, cancel or revert that.
+func rollOut(ctx context.Context, c *Cluster, r *base.Rand) error {
+	name, file, bad := c.newName("settings"), c.newPath("settings"), false
+	document, text := fileDocument, "first: "+name+"\nlast: "+name+"\noverlays: {zone=z2: {last: other}}\n"
+	if c.group != nil && oneIn(r, 2) {
+		document, text = groupName, fmt.Sprintf("commit_delay: %dus\n", c.lastName.Load())
+		if bad = oneIn(r, 3); bad {
+			text += "unknown_setting: 1\n"
+		}
+	}
+	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
+		return err
+	}
+	if _, err := c.operate(ctx, r, "config set %s --file %s", document, file); err != nil {
+		return err
+	}
+	line := "config rollout " + document + oneOf(r, "", "", " --stages 1", " --ttl 20s")
+	op, undisturbed, err := c.followRollout(ctx, r, line)
+	switch done := op.GetState() == metapb.OperationState_OPERATION_STATE_DONE; {
+	case err != nil:
+		return err
+	case done && bad:
+		return wrongf("settings that the database refuses were rolled out: %s", opText(op))
+	case !done && !bad && undisturbed:
+		return fmt.Errorf("%s: %s", line, opText(op))
+	case done && oneIn(r, 4):
+		_, _, _ = c.followRollout(ctx, r, "config rollback "+document) // there may be no earlier version
+	}
+	return c.awaitSettings(ctx, r, document)
+}
+
+// followRollout starts a rollout, and waits for its end. undisturbed is false if it has canceled the rollout.
+func (c *Cluster) followRollout(ctx context.Context, r *base.Rand, line string) (
+	op *metapb.Operation, undisturbed bool, err error) {
+	var started struct{ ID uint64 }
+	err = c.operateJSON(ctx, r, &started, "%s %s", line, quickRollout)
+	for err != nil && strings.Contains(err.Error(), "is active: wait for it") && pause(ctx, nil, 5*time.Second) {
+		err = c.operateJSON(ctx, r, &started, "%s %s", line, quickRollout) // a temporary version is being undone
+	}
+	if err != nil {
+		return nil, false, err
+	}
+	pause(ctx, nil, time.Duration(r.Int63n(int64(10*time.Second))))
+	change := oneOf(r, "show", "show", "pause", "cancel")
+	_, _ = c.operate(ctx, r, "op %s %d", change, started.ID) // it may have ended
+	if change == "pause" && pause(ctx, nil, 3*time.Second) {
+		_, _ = c.operate(ctx, r, "op resume %d", started.ID)
+	}
+	limit, cancel := c.withTimeout(ctx, nemesisTimeout)
+	defer cancel()
+	if op, err = c.watchOperation(limit, started.ID, operationEnded); err != nil {
+		err = errors.Join(err, c.cancelOperation(ctx, started.ID))
+	}
+	return op, change != "cancel", err
+}
+
+// awaitSettings waits until all nodes have the stable version of a document. A file is never incomplete.
+func (c *Cluster) awaitSettings(ctx context.Context, r *base.Rand, document string) error {
+	for _, n := range c.Nodes {
+		if text, err := os.ReadFile(n.configFile()); err == nil && !completeSettings.Match(text) {
+			return wrongf("%s contains %q", n.configFile(), text)
+		}
+	}
+	ctx, cancel := c.withTimeout(ctx, time.Minute)
+	defer cancel()
+	return c.insist(ctx, r, "config status %s", document)
+}
+
+// manageUsers creates a user of one keyspace, and checks what it may do before and after its rights end.
+func manageUsers(ctx context.Context, c *Cluster, r *base.Rand) error {
+	return withMirror(ctx, c, r, oneIn(r, 2), func(m *mirror) error {
+		user, dir, keyspace := c.newName("user"), c.newPath("certs"), m.kv.Name()
+		var issued struct{ Serial string }
+		err := c.operateJSON(ctx, r, &issued, "user add %s --role readwrite --keyspace %s --out %s",
+			user, keyspace, dir)
+		if err != nil {
+			return err
+		}
+		cfg := goclient.Config{Endpoints: endpoints(c), Keyspace: keyspace, RequestTimeout: c.stretch(changeTimeout)}
+		if cfg.Credentials, err = goclient.LoadCredentials(dir); err != nil {
+			return err
+		}
+		client, err := goclient.New(cfg)
+		if err != nil {
+			return err
+		}
+		defer client.Close()
+		if onlyError(client.Keyspace("default").Put(ctx, user, nil)) == nil {
+			return wrongf("%s has written to a keyspace without a role", user)
+		}
+		if onlyError(client.CreateKeyspace(ctx, user, true)) == nil {
+			return wrongf("%s has created a keyspace without a role", user)
+		}
+		_, err = c.operate(ctx, r, "user limit %s --keyspace %s --requests 50 --bytes 100000", user, keyspace)
+		if err = errors.Join(err, useRole(ctx, client), usePassword(ctx, c, keyspace)); err != nil {
+			return err
+		}
+		end := oneOf(r, "user rm "+user, "user revoke "+user+" --role readwrite --keyspace "+keyspace,
+			"cert revoke "+issued.Serial)
+		if _, err := c.operate(ctx, r, "%s", end); err != nil {
+			return err
+		}
+		pause(ctx, nil, c.stretch(2*time.Second))
+		soon, cancel := c.withTimeout(ctx, requestTimeout) // without a valid certificate, the client tries until then
+		defer cancel()
+		if onlyError(client.Put(soon, "key", nil)) == nil { // a node that is cut off from sys learns of it late
+			return fmt.Errorf("%s can still write after cairn %s", user, end)
+		}
+		return nil
+	})
+}
+
+// useRole makes the calls that the role readwrite permits.
+func useRole(ctx context.Context, client *goclient.Client) error {
+	s, err := client.NewSession(ctx, time.Minute)
+	if err != nil {
+		return err
+	}
+	token, err := s.Mutex("lock").Lock(ctx)
+	for _, failure := range client.Watch(ctx, goclient.WatchOptions{From: token}) {
+		err = errors.Join(err, failure)
+		break
+	}
+	return errors.Join(err, onlyError(client.TimeToLive(ctx, s.Lease().ID, true)), s.Close(ctx))
+}
+
+// usePassword gives a user with a password some keys of a keyspace, through etcd's API.
+func usePassword(ctx context.Context, c *Cluster, keyspace string) error {
+	ctx, cancel := c.withTimeout(ctx, watchTimeout)
+	defer cancel()
+	admin, err := c.newEtcdClient(keyspace, clientv3.Config{})
+	if err != nil {
+		return err
+	}
+	defer admin.Close()
+	const name, password = "billing", "secret"
+	err = errors.Join(
+		onlyError(admin.RoleAdd(ctx, name)),
+		onlyError(admin.RoleGrantPermission(ctx, name, "a", "b", clientv3.PermissionType(clientv3.PermReadWrite))),
+		onlyError(admin.UserAdd(ctx, name, password)), onlyError(admin.UserGrantRole(ctx, name, name)),
+		onlyError(admin.UserList(ctx)), onlyError(admin.UserGet(ctx, name)),
+		onlyError(admin.RoleList(ctx)), onlyError(admin.RoleGet(ctx, name)),
+	)
+	roots, errTLS := goclient.LoadTLS(c.certs)
+	if err = errors.Join(err, errTLS); err != nil {
+		return err
+	}
+	login := clientv3.Config{Username: name, Password: password, TLS: &tls.Config{RootCAs: roots.RootCAs}}
+	user, err := c.newEtcdClient(keyspace, login)
+	if err != nil {
+		return err
+	}
+	defer user.Close()
+	if onlyError(user.Txn(ctx).Then(clientv3.OpPut("a1", ""), clientv3.OpPut("b1", "")).Commit()) == nil {
+		return wrongf("a user has written a key without a permission")
+	}
+	return errors.Join(
+		onlyError(user.Put(ctx, "a1", "")),
+		onlyError(user.Delete(ctx, "a", clientv3.WithPrefix(), clientv3.WithPrevKV())),
+		onlyError(admin.RoleRevokePermission(ctx, name, "a", "b")), onlyError(admin.UserRevokeRole(ctx, name, name)),
+		onlyError(admin.RoleDelete(ctx, name)), onlyError(admin.UserDelete(ctx, name)),
+	)
+}
+
+// rotateCA revokes a token, replaces the CA, and gets a certificate of the new one.
+func rotateCA(ctx context.Context, c *Cluster, r *base.Rand) error {
+	var token struct{ ID string }
+	if err := c.operateJSON(ctx, r, &token, "token create --ttl 10m"); err != nil {
+		return err
+	}
+	if _, err := c.operate(ctx, r, "token revoke %s", token.ID); err != nil || c.rotations.Add(1) > maxRotations {
+		return err
+	}
+	if _, err := c.operate(ctx, r, "ca rotate"); err != nil {
+		return err
+	}
+	pause(ctx, nil, time.Duration(r.Int63n(int64(30*time.Second))))
+	return c.logIn(ctx)
+}
+
+// maxRotations limits the rotations of a run, because each previous CA stays trusted for a month.
+const maxRotations = 3
+
+// replaceCA ends all certificates. With new ones, the cluster must be healthy.
+func replaceCA(ctx context.Context, c *Cluster, _ *base.Rand) error {
+	if _, err := c.operateLocally(ctx, "ca", "rotate", "--now"); err != nil {
+		return err
+	}
+	if err := c.logIn(ctx); err != nil {
+		return err
+	}
+	return c.awaitHealth(ctx)
+}

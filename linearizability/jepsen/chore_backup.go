@@ -1,0 +1,365 @@
+package jepsen
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	goclient "github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// backUp saves a snapshot, restores it on the spare machine, and compares a keyspace with its mirror.
+func backUp(ctx context.Context, c *Cluster, r *base.Rand) error {
+	return withMirror(ctx, c, r, oneIn(r, 2), func(m *mirror) error {
+		if err := m.change(ctx, 12); err != nil {
+			return err
+		}
+		file := c.newPath("snapshot")
+		defer os.Remove(file)
+		if _, err := c.operate(ctx, r, "snapshot save %s", file); err != nil {
+			return err
+		}
+		if err := m.restore(ctx, file); err != nil {
+			return wrongf("restore: %v", err) // nothing disturbs the spare machine
+		}
+		return m.saveLocally(ctx, file)
+	})
+}
+
+func (m *mirror) restore(ctx context.Context, file string) error {
+	c := m.c
+	address := net.JoinHostPort(c.spare.IP, fmt.Sprint(8000+c.lastName.Add(1)))
+	n := c.newSoloNode(c.spare.Index, address, c.newPath("restored"))
+	n.args = append(n.args, "--insecure")
+	line := "snapshot restore " + file + " --store " + n.store +
+		oneOf(m.r, "", " --bump-revision 1000000000 --mark-compacted")
+	if _, err := c.command(ctx, strings.Fields(line)...); err != nil {
+		return err
+	}
+	defer os.RemoveAll(n.Dir)
+	client, err := goclient.New(goclient.Config{Endpoints: []string{address}})
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	if err = n.start(); err == nil {
+		kv := client.Keyspace(m.kv.Name())
+		err = m.try(ctx, "read", func() error { return m.compare(ctx, kv) })
+		for _, id := range m.leases {
+			_, missing := kv.TimeToLive(ctx, id, false)
+			err = errors.Join(err, missing)
+		}
+	}
+	return errors.Join(err, n.stop(), errors.Join(n.problems()...))
+}
+
+// saveLocally saves the replicas of one node. If the node has a replica of sys, the snapshot must list every keyspace.
+func (m *mirror) saveLocally(ctx context.Context, file string) error {
+	c, n := m.c, oneOf(m.r, m.c.Nodes...)
+	hasSys := func() bool {
+		st, err := c.status(ctx, n.Index)
+		return err == nil && hasReplicaAt(st.Nodes, descriptorsOf(st, base.KeyspaceSys)[0], n.ClientAddr)
+	}
+	before := hasSys()
+	if _, err := c.operateAt(ctx, n, "snapshot save %s --local", file); err != nil {
+		return err
+	}
+	out, err := c.command(ctx, "snapshot", "status", file)
+	if err != nil {
+		return wrongf("%v", err)
+	}
+	if !strings.Contains(out, m.kv.Name()+" ") && before && hasSys() { // during a fault, its replica may be behind
+		return fmt.Errorf("the snapshot of %s does not list %s:\n%s", n.Name, m.kv.Name(), out)
+	}
+	return nil
+}
+
+// AllFinales returns the chores that lose data or lock clients out, so that they cannot run beside workloads.
+func AllFinales() []Chore {
+	return []Chore{
+		{Name: "recover", About: "loses most machines, and follows the docs to recover", Do: recoverCluster,
+			Needs: []Capability{Virtual, Alone}},
+		{Name: "replace-ca", About: "ends all certificates with cairn ca rotate --now", Do: replaceCA,
+			Needs: []Capability{Secure}},
+	}
+}
+
+// Alone is a cluster without a database.
+const Alone Capability = "alone"
+
+// recoverCluster loses a majority of the machines once or twice, while clients write.
+func recoverCluster(ctx context.Context, c *Cluster, r *base.Rand) error {
+	return withMirror(ctx, c, r, true, func(single *mirror) error {
+		return withMirror(ctx, c, r, false, func(sharded *mirror) error {
+			for range 1 + r.Int63n(2) {
+				d := &disaster{c: c, r: r, mirrors: []*mirror{single, sharded}}
+				if err := d.play(ctx); err != nil {
+					return err
+				}
+			}
+			return nil
+		})
+	})
+}
+
+// disaster is the loss of a majority, and the recovery.
+type disaster struct {
+	c        *Cluster
+	r        *base.Rand
+	mirrors  []*mirror
+	lost     []int
+	survivor int // one of the others
+	lostIDs  []string
+	byID     map[uint64]*Node
+	plan     string // path of the file
+	steps    []struct {
+		Keyspace        string
+		Node, Survivors uint64
+	}
+}
+
+func (d *disaster) play(ctx context.Context) error {
+	for _, m := range d.mirrors {
+		if err := m.change(ctx, 12); err != nil {
+			return err
+		}
+	}
+	for _, step := range []func(context.Context) error{d.strike, d.makePlan} {
+		if err := step(ctx); err != nil {
+			return err
+		}
+	}
+	steps := []func(context.Context) error{d.apply, d.replaceLost, d.c.awaitHealth, d.verify}
+	if oneIn(d.r, 4) {
+		steps = []func(context.Context) error{d.falseAlarm, d.c.awaitHealth, d.verify}
+	}
+	for _, step := range steps {
+		if err := step(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// strike cuts the power of all machines while a client writes, and restarts a minority.
+func (d *disaster) strike(ctx context.Context) (err error) {
+	c := d.c
+	if err := c.awaitQuiet(ctx); err != nil { // every replica has the content of the mirrors
+		return err
+	}
+	if err := d.chooseLost(ctx); err != nil {
+		return err
+	}
+	d.byID = make(map[uint64]*Node)
+	for i, n := range c.Nodes {
+		record, err := c.nodeRecord(ctx, n)
+		if err != nil {
+			return err
+		}
+		if d.byID[record.NodeId] = n; slices.Contains(d.lost, i) {
+			d.lostIDs = append(d.lostIDs, fmt.Sprint("n", record.NodeId))
+		}
+	}
+	writing, stop := context.WithCancel(ctx)
+	var clients sync.WaitGroup
+	clients.Go(func() { countUp(writing, d.mirrors[0].client.KV) })
+	r := base.NewRand(d.r.Uint64())
+	clients.Go(func() { _ = liveKeyspace(writing, c, r) }) // it leaves a keyspace in any stage of its life
+	pause(ctx, nil, time.Duration(d.r.Int63n(int64(c.stretch(4*time.Second)))))
+	for i := range c.Nodes {
+		err = errors.Join(err, c.losePower(i))
+	}
+	stop()
+	clients.Wait()
+	for _, m := range d.mirrors { // the first write on a connection to a rebooted machine would be ambiguous
+		err = errors.Join(err, m.client.Close(), m.connect(m.kv.Name()))
+	}
+	for _, i := range without(c.Len(), d.lost) {
+		err = errors.Join(err, c.Restart(ctx, i))
+	}
+	return err
+}
+
+// chooseLost chooses a majority of the nodes. It spares a replica of each of Cairn's own ranges, because otherwise only
+// a restore helps.
+func (d *disaster) chooseLost(ctx context.Context) error {
+	c := d.c
+	st, err := c.status(ctx, 0)
+	if err != nil {
+		return err
+	}
+	const draws = 100
+	for range draws {
+		d.lost = drawNodes(c, d.r, c.Len()/2+1)
+		survivors := without(c.Len(), d.lost)
+		isLost := func(r *clusterpb.RangeEntry) bool {
+			holds := func(i int) bool { return hasReplicaAt(st.Nodes, r.Descriptor_, c.Nodes[i].ClientAddr) }
+			own := base.KeyspaceID(r.Descriptor_.KeyspaceId) < base.KeyspaceDefault
+			return own && !slices.ContainsFunc(survivors, holds)
+		}
+		if d.survivor = survivors[0]; !slices.ContainsFunc(st.Ranges, isLost) {
+			return nil
+		}
+	}
+	return errors.New("no minority of the nodes has a replica of each of Cairn's own ranges")
+}
+
+// countUp writes n to the key first with a comparison, and then to the key second, for ever larger n.
+func countUp(ctx context.Context, kv goclient.KV) {
+	revision, err := kv.Put(ctx, "first", nil)
+	for n := 0; err == nil && pause(ctx, nil, appPause); n++ {
+		value := fmt.Appendf(nil, "%d-%09d", revision/1e6, n)
+		var result *goclient.TxnResult
+		result, err = kv.Txn(ctx, goclient.Txn{
+			If:   goclient.If(goclient.Unchanged("first", revision)),
+			Then: goclient.Do(goclient.PutOp("first", value)),
+		})
+		if err == nil {
+			revision = result.Revision
+			_, err = kv.Put(ctx, "second", value)
+		}
+	}
+}
+
+func (d *disaster) makePlan(ctx context.Context) error {
+	c, survivors := d.c, without(d.c.Len(), d.lost)
+	d.plan = c.newPath("plan")
+	line := []string{"recover", "plan", d.plan, "--lost", strings.Join(d.lostIDs, ","), "-o", "json"}
+	if host := c.Nodes[d.survivor]; oneIn(d.r, 2) {
+		for _, i := range survivors {
+			if line = append(line, "--store", c.Nodes[i].store); c.Kill(i) != nil {
+				return fmt.Errorf("cannot kill %s", c.Nodes[i].Name)
+			}
+		}
+	} else if pause(ctx, nil, c.stretch(5*time.Second)); c.config.Secure {
+		line = append(line, "--host", host.store)
+	} else {
+		line = append(line, "--host", host.ClientAddr)
+	}
+	out, err := c.command(ctx, line...)
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal([]byte(out), &d.steps)
+}
+
+func (d *disaster) applyAt(ctx context.Context, n *Node) error {
+	if err := n.stop(); err != nil {
+		return err
+	}
+	_, err := d.c.command(ctx, "recover", "apply", d.plan, "--store", n.store)
+	return err
+}
+
+func (d *disaster) apply(ctx context.Context) (err error) {
+	applied := make(map[uint64]bool)
+	for _, step := range d.steps {
+		if !applied[step.Node] {
+			applied[step.Node], err = true, errors.Join(err, d.applyAt(ctx, d.byID[step.Node]))
+		}
+	}
+	for _, i := range without(d.c.Len(), d.lost) {
+		err = errors.Join(err, d.c.Restart(ctx, i))
+	}
+	return err
+}
+
+func (d *disaster) replaceLost(ctx context.Context) error {
+	c := d.c
+	for _, i := range d.lost {
+		if err := c.removeStore(c.Nodes[i]); err != nil {
+			return err
+		}
+	}
+	limit, cancel := c.withTimeout(ctx, operationTimeout)
+	defer cancel()
+	for _, id := range d.lostIDs {
+		err := eventually(limit, func(ctx context.Context) error {
+			return onlyError(c.operateAt(ctx, c.Nodes[d.survivor], "node rm %[1]s --yes-it-is-dead %[1]s", id))
+		})
+		if err != nil {
+			return err
+		}
+	}
+	for _, i := range d.lost {
+		if err := c.rejoin(limit, c.Nodes[i]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// falseAlarm brings the lost machines back after the plan. Once clients have written again, the plan must be refused,
+// and do no harm.
+func (d *disaster) falseAlarm(ctx context.Context) (err error) {
+	for i := range d.c.Nodes {
+		err = errors.Join(err, d.c.Restart(ctx, i))
+	}
+	steps := d.steps
+	d.steps = nil
+	if err = errors.Join(err, d.c.awaitHealth(ctx), d.mirrors[0].put(ctx), d.c.awaitQuiet(ctx)); err != nil {
+		return err
+	}
+	for _, step := range steps {
+		if n := d.byID[step.Node]; step.Keyspace == d.mirrors[0].kv.Name() && step.Survivors > 0 {
+			if d.applyAt(ctx, n) == nil {
+				return wrongf("%s accepts a plan although %s was written since", n.Name, step.Keyspace)
+			}
+			return n.start()
+		}
+	}
+	return nil
+}
+
+// verify checks that keyspaces with a survivor have their content, that a range has kept a prefix of its writes, and
+// that revisions do not go back.
+func (d *disaster) verify(ctx context.Context) error {
+	kv := d.mirrors[0].client.KV
+	page, err := kv.GetRange(ctx, goclient.Query{Span: goclient.Span{Start: "first", End: "first\x00"}})
+	second, _, errSecond := kv.Get(ctx, "second")
+	if err = errors.Join(err, errSecond); err != nil {
+		return err
+	}
+	if len(page.KVs) > 0 && len(page.KVs[0].Value) > 0 && string(page.KVs[0].Value) < string(second.Value) {
+		return wrongf("the write of %q has survived, but an earlier one has not: %q", second.Value, page.KVs[0].Value)
+	}
+	if _, err := kv.Delete(ctx, "second"); err != nil {
+		return err
+	}
+	for _, m := range d.mirrors {
+		if err := d.verifyMirror(ctx, m); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (d *disaster) verifyMirror(ctx context.Context, m *mirror) error {
+	for _, step := range d.steps {
+		if step.Survivors > 0 || step.Keyspace != m.kv.Name() && step.Keyspace != "sys" {
+			continue
+		}
+		if _, err := m.kv.DeleteRange(ctx, goclient.All()); err != nil { // start again from a known content
+			return err
+		}
+		m.keys, m.leases = make(map[string]mirrored), nil
+	}
+	if err := m.try(ctx, "read after the recovery", func() error { return m.compare(ctx, m.kv) }); err != nil {
+		return err
+	}
+	before := m.written
+	if m.written = 0; m.put(ctx) == nil && m.written <= before {
+		return wrongf("after the recovery, a write of %s has revision %d, but one before had %d",
+			m.kv.Name(), m.written, before)
+	}
+	return nil
+}

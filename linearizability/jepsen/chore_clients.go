@@ -1,0 +1,235 @@
+package jepsen
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"sync"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	goclient "github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// contest is a lock for which the sessions of several Go clients compete.
+type contest struct {
+	c        *Cluster
+	name     string
+	election bool
+
+	mu    sync.Mutex
+	owner *goclient.Session // nil after the owner has begun to release the lock
+	token int64             // of the last owner
+}
+
+// compete lets clients take turns with a lock or a leadership. They are impatient, so calls end at any step.
+func compete(ctx context.Context, c *Cluster, r *base.Rand) error {
+	if _, err := c.CreateKeyspace(ctx, appKeyspaceName); err != nil {
+		return err
+	}
+	k, errs := &contest{c: c, name: c.newName("lock"), election: oneIn(r, 3)}, make([]error, 3)
+	var all sync.WaitGroup
+	for i := range errs {
+		r := base.NewRand(r.Uint64())
+		all.Go(func() { errs[i] = k.compete(ctx, r) })
+	}
+	all.Wait()
+	return errors.Join(errs...)
+}
+
+// compete uses several sessions of one client, one after the other, beside one that lasts.
+func (k *contest) compete(ctx context.Context, r *base.Rand) (err error) {
+	client, err := k.c.newClient(appKeyspaceName, dialTimeout)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	if _, err := client.NewSession(ctx, time.Minute); err != nil {
+		return err
+	}
+	for range 4 {
+		s, failure := client.NewSession(ctx, k.c.stretch(oneOf(r, 2*time.Second, 5*time.Second, 30*time.Second)))
+		for turn := 0; turn < 4 && failure == nil; turn++ {
+			failure = errors.Join(k.takeTurn(ctx, client, s, r), s.Err())
+		}
+		if s != nil {
+			failure = errors.Join(failure, s.Close(ctx))
+		}
+		err = errors.Join(err, failure)
+	}
+	return err
+}
+
+func (k *contest) takeTurn(ctx context.Context, client *goclient.Client, s *goclient.Session, r *base.Rand) error {
+	mutex, election := s.Mutex(k.name), s.Election(k.name)
+	acquire, held, release := mutex.Lock, mutex.Held, mutex.Unlock
+	if k.election {
+		acquire = func(ctx context.Context) (int64, error) { return election.Campaign(ctx, []byte("address")) }
+		held, release = election.Held, election.Resign
+	}
+	impatient := func() (context.Context, context.CancelFunc) {
+		return k.c.withTimeout(ctx, time.Millisecond<<r.Int63n(14))
+	}
+	waiting, cancel := impatient()
+	token, err := acquire(waiting)
+	if cancel(); err != nil {
+		return nil // the session leaves the queue by itself, or the others would wait in vain
+	}
+	if err := k.acquired(s, token); err != nil {
+		return err
+	}
+	pause(ctx, nil, time.Millisecond<<r.Int63n(11))
+	guarded := goclient.Txn{If: goclient.If(held()), Then: goclient.Do(goclient.PutOp("owner", nil))}
+	result, err := client.Txn(ctx, guarded)
+	if err == nil && !result.Succeeded && s.Err() == nil {
+		err = wrongf("a live session has lost %s, which it got with token %d", k.name, token)
+	}
+	k.mu.Lock()
+	if k.owner == s {
+		k.owner = nil
+	}
+	k.mu.Unlock()
+	waiting, cancel = impatient()
+	defer cancel()
+	_ = release(waiting) // after an error, the session releases it in the background
+	return err
+}
+
+func (k *contest) acquired(s *goclient.Session, token int64) error {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	switch ownerLives := k.owner != nil && k.owner.Err() == nil; {
+	case s.Err() != nil:
+		return nil
+	case ownerLives:
+		return wrongf("two live sessions hold %s, with tokens %d and %d", k.name, k.token, token)
+	case token <= k.token:
+		return wrongf("%s has token %d after token %d", k.name, token, k.token)
+	}
+	k.owner, k.token = s, token
+	return nil
+}
+
+// newEtcdClient returns etcd's own client, for a keyspace.
+func (c *Cluster) newEtcdClient(keyspace string, cfg clientv3.Config) (*clientv3.Client, error) {
+	inKeyspace := func(ctx context.Context) context.Context {
+		return metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, keyspace)
+	}
+	cfg.Endpoints, cfg.Logger, cfg.DialTimeout = endpoints(c), zap.NewNop(), c.stretch(statusTimeout)
+	cfg.DialOptions = []grpc.DialOption{
+		grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn,
+			invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+			return invoke(inKeyspace(ctx), method, req, resp, conn, opts...)
+		}),
+		grpc.WithChainStreamInterceptor(func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn,
+			method string, open grpc.Streamer, opts ...grpc.CallOption) (grpc.ClientStream, error) {
+			return open(inKeyspace(ctx), desc, conn, method, opts...)
+		}),
+	}
+	if c.certs != "" && cfg.TLS == nil {
+		var err error
+		if cfg.TLS, err = goclient.LoadTLS(c.certs); err != nil {
+			return nil, err
+		}
+	}
+	return clientv3.New(cfg)
+}
+
+// useEtcdClient takes a lock with a session, watches its key come and go, and asks a node about its state.
+func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
+	ctx, cancel := c.withTimeout(ctx, watchTimeout)
+	defer cancel()
+	return withMirror(ctx, c, r, oneIn(r, 2), func(m *mirror) error {
+		client, err := c.newEtcdClient(m.kv.Name(), clientv3.Config{})
+		if err != nil {
+			return err
+		}
+		defer client.Close()
+		watching := clientv3.WithRequireLeader(ctx)
+		updates := client.Watch(watching, "lock/", clientv3.WithPrefix(), clientv3.WithCreatedNotify())
+		if created := <-updates; !created.Created {
+			return errors.Join(errNeverCreated, created.Err())
+		}
+		session, err := concurrency.NewSession(client, concurrency.WithContext(ctx), concurrency.WithTTL(10))
+		if err != nil {
+			return err
+		}
+		err = errors.Join(concurrency.NewMutex(session, "lock").Lock(ctx), m.reshape(ctx),
+			client.RequestProgress(watching))
+		if session.Orphan(); err != nil {
+			return err
+		}
+		var kinds string
+		for update := range updates {
+			for _, e := range update.Events {
+				kinds += e.Type.String() + " "
+			}
+			if kinds == "PUT DELETE " { // the lease has expired
+				return maintain(ctx, client, oneOf(r, c.Nodes...).ClientAddr)
+			}
+			err = update.Err()
+		}
+		return errors.Join(fmt.Errorf("the watch of a lock has ended after the events %q", kinds), err)
+	})
+}
+
+func maintain(ctx context.Context, client *clientv3.Client, address string) error {
+	return errors.Join(
+		onlyError(client.MemberList(ctx)), onlyError(client.AlarmList(ctx)), onlyError(client.Leases(ctx)),
+		onlyError(client.Status(ctx, address)), onlyError(client.Defragment(ctx, address)),
+		onlyError(client.AuthStatus(ctx)),
+	)
+}
+
+func onlyError[T any](_ T, err error) error { return err }
+
+// httpRequests are requests that succeed in a healthy cluster. A body makes a request a POST.
+var httpRequests = []struct{ path, body string }{
+	{"/health", ""}, {"/livez?verbose", ""}, {"/readyz?verbose", ""}, {"/version", ""}, {"/metrics", ""}, {"/", ""},
+	{"/api/v1/status?ranges=true", ""}, {"/api/v1/nodes", ""}, {"/api/v1/events", ""}, {"/api/v1/ranges/4/explain", ""},
+	{"/api/v1/docs", ""}, {"/api/v1/openapi.json", ""}, {"/api/v1/check", "{}"}, {"/api/v1/snapshot", "{}"},
+	{"/v3/kv/range", `{"key": "cHJvYmU="}`}, {"/v3/lease/leases", "{}"}, {"/v3/maintenance/status", "{}"},
+	{"/v3/maintenance/hashkv", "{}"}, {"/v3/cluster/member/list", "{}"},
+}
+
+// useHTTP sends some requests to a node.
+func useHTTP(ctx context.Context, c *Cluster, r *base.Rand) (err error) {
+	transport, origin := &http.Transport{ForceAttemptHTTP2: oneIn(r, 2)}, "http://"
+	defer transport.CloseIdleConnections()
+	if c.certs != "" {
+		origin = "https://"
+		if transport.TLSClientConfig, err = goclient.LoadTLS(c.certs); err != nil {
+			return err
+		}
+	}
+	origin += oneOf(r, c.Nodes...).ClientAddr
+	client := &http.Client{Transport: transport, Timeout: c.stretch(watchTimeout)}
+	for range 4 {
+		request, method := oneOf(r, httpRequests...), http.MethodGet
+		if request.body != "" {
+			method = http.MethodPost
+		}
+		req, err := http.NewRequestWithContext(ctx, method, origin+request.path, strings.NewReader(request.body))
+		if err != nil {
+			return err
+		}
+		resp, err := client.Do(req)
+		if err != nil {
+			return err
+		}
+		body, err := io.ReadAll(resp.Body)
+		if err = errors.Join(err, resp.Body.Close()); err != nil || resp.StatusCode != http.StatusOK {
+			return errors.Join(fmt.Errorf("%s %s: %s: %.200s", method, req.URL, resp.Status, body), err)
+		}
+	}
+	return nil
+}

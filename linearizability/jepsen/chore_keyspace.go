@@ -1,0 +1,400 @@
+package jepsen
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	goclient "github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// mirror is a keyspace with a single writer, and a map that must have the same content. After an error of a write, its
+// content is unknown, and it can only be dropped.
+type mirror struct {
+	c       *Cluster
+	r       *base.Rand
+	client  *goclient.Client
+	kv      goclient.KV
+	sharded bool
+	leases  []int64
+	keys    map[string]mirrored
+	written int64 // the highest revision of a write
+
+	mu      sync.Mutex
+	unseen  map[string][]mirrored // by key: the changes that the watch has not returned yet
+	changes []int                 // by write: the number of keys that it changes
+}
+
+// mirrored is a version of a key.
+type mirrored struct {
+	value string // empty after a deletion
+	lease int64
+	write int // index in mirror.changes
+}
+
+// mirrorTTL is so long that no lease of a mirror expires.
+const mirrorTTL = 10 * time.Hour
+
+// withMirror creates a keyspace, calls use, and drops the keyspace.
+func withMirror(ctx context.Context, c *Cluster, r *base.Rand, single bool, use func(*mirror) error) error {
+	m := &mirror{c: c, r: r, sharded: !single, keys: make(map[string]mirrored), unseen: make(map[string][]mirrored)}
+	if err := m.connect(c.newName("mirror")); err != nil {
+		return err
+	}
+	_, err := m.client.CreateKeyspace(ctx, m.kv.Name(), single)
+	if err == nil {
+		err = use(m)
+	}
+	return errors.Join(err, m.drop(ctx), m.client.Close())
+}
+
+func (m *mirror) connect(keyspace string) error {
+	client, err := m.c.newClient("", dialTimeout)
+	if err == nil {
+		m.client, m.kv = client, client.Keyspace(keyspace)
+	}
+	return err
+}
+
+func (m *mirror) drop(ctx context.Context) error {
+	return eventually(ctx, func(ctx context.Context) error {
+		_, err := m.client.DropKeyspace(ctx, m.kv.Name())
+		if _, gone := errors.AsType[*goclient.NoKeyspace](err); gone {
+			return nil
+		}
+		return err
+	})
+}
+
+// try repeats a call while it has no effect. It turns errors that no fault explains into a wrong result.
+func (m *mirror) try(ctx context.Context, what string, call func() error) error {
+	err := call()
+	for _, again := errors.AsType[*goclient.Unavailable](err); again && pause(ctx, nil, time.Second); {
+		err = call()
+		_, again = errors.AsType[*goclient.Unavailable](err)
+	}
+	_, missing := errors.AsType[*goclient.NoKeyspace](err)
+	for _, unexplained := range []error{rpctypes.ErrLeaseNotFound, rpctypes.ErrFutureRev, rpctypes.ErrCompacted} {
+		if missing || errors.Is(err, unexplained) {
+			return wrongf("%s in keyspace %s: %v", what, m.kv.Name(), err)
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("%s in keyspace %s: %w", what, m.kv.Name(), err)
+	}
+	return nil
+}
+
+// write notes changes of keys, and then makes them with one atomic call, which returns its revision if it knows it.
+func (m *mirror) write(
+	ctx context.Context, what string, changes map[string]mirrored, call func() (int64, error),
+) error {
+	m.mu.Lock()
+	for key, version := range changes {
+		version.write = len(m.changes)
+		m.unseen[key] = append(m.unseen[key], version)
+		if m.keys[key] = version; version.value == "" {
+			delete(m.keys, key)
+		}
+	}
+	m.changes = append(m.changes, len(changes))
+	m.mu.Unlock()
+	return m.try(ctx, what, func() error {
+		revision, err := call()
+		m.written = max(m.written, revision)
+		return err
+	})
+}
+
+// deletions returns the changes that delete the keys for which gone returns true.
+func (m *mirror) deletions(gone func(key string, version mirrored) bool) map[string]mirrored {
+	changes := make(map[string]mirrored)
+	for key, version := range m.keys {
+		if gone(key, version) {
+			changes[key] = mirrored{}
+		}
+	}
+	return changes
+}
+
+func (m *mirror) drawKey() string { return string(rune('a' + m.r.Int63n(12))) }
+
+func (m *mirror) drawValue() string {
+	if oneIn(m.r, 40) {
+		return m.c.newName(strings.Repeat("large", int(m.r.Int63n(140_000))))
+	}
+	return m.c.newName("v")
+}
+
+// change makes n random changes of keys, leases and ranges.
+func (m *mirror) change(ctx context.Context, n int) error {
+	steps := []func(context.Context) error{
+		m.put, m.put, m.put, m.txn, m.deleteRange, m.grant, m.revoke, m.reshape, m.verify,
+	}
+	for range n {
+		if err := oneOf(m.r, steps...)(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (m *mirror) put(ctx context.Context) error {
+	key, version := m.drawKey(), mirrored{value: m.drawValue(), lease: oneOf(m.r, append(m.leases, 0)...)}
+	return m.write(ctx, "put", map[string]mirrored{key: version}, func() (int64, error) {
+		return m.kv.PutLeased(ctx, key, []byte(version.value), version.lease)
+	})
+}
+
+func (m *mirror) txn(ctx context.Context) error {
+	compared, txn, changes := m.drawKey(), goclient.Txn{}, make(map[string]mirrored)
+	if txn.If = goclient.If(goclient.Absent(compared)); m.keys[compared].value != "" {
+		txn.If = goclient.If(goclient.Present(compared))
+	}
+	for range 3 {
+		changes[m.drawKey()] = mirrored{value: m.c.newName("t"), lease: oneOf(m.r, append(m.leases, 0)...)}
+	}
+	for key, version := range changes {
+		txn.Then = append(txn.Then, goclient.PutLeasedOp(key, []byte(version.value), version.lease))
+	}
+	return m.write(ctx, "transaction", changes, func() (int64, error) {
+		result, err := m.kv.Txn(ctx, txn)
+		if err != nil {
+			return 0, err
+		}
+		if !result.Succeeded {
+			return 0, wrongf("a true comparison of key %s has failed", compared)
+		}
+		return result.Revision, nil
+	})
+}
+
+func (m *mirror) deleteRange(ctx context.Context) error {
+	start := m.drawKey()
+	span := goclient.Span{Start: start, End: string(rune(int64(start[0]) + 1 + m.r.Int63n(4)))}
+	changes := m.deletions(func(key string, _ mirrored) bool { return span.Start <= key && key < span.End })
+	return m.write(ctx, "deletion", changes, func() (int64, error) {
+		deleted, err := m.kv.DeleteRange(ctx, span)
+		if err == nil && int(deleted) != len(changes) {
+			err = wrongf("deleted %d keys of %v, want %d", deleted, span, len(changes))
+		}
+		return 0, err
+	})
+}
+
+func (m *mirror) grant(ctx context.Context) error {
+	return m.try(ctx, "grant", func() error {
+		lease, err := m.kv.Grant(ctx, mirrorTTL)
+		if err == nil {
+			m.leases = append(m.leases, lease.ID)
+		}
+		return err
+	})
+}
+
+func (m *mirror) revoke(ctx context.Context) error {
+	if len(m.leases) == 0 {
+		return nil
+	}
+	id := m.leases[0]
+	changes := m.deletions(func(_ string, version mirrored) bool { return version.lease == id })
+	err := m.try(ctx, "time to live", func() error {
+		state, err := m.kv.TimeToLive(ctx, id, true)
+		want := slices.Sorted(maps.Keys(changes))
+		if err == nil && !slices.Equal(slices.Sorted(slices.Values(state.Keys)), want) {
+			err = wrongf("lease %x has the keys %q, want %q", id, state.Keys, want)
+		}
+		return err
+	})
+	if m.leases = m.leases[1:]; err != nil {
+		return err
+	}
+	return m.write(ctx, "revocation", changes, func() (int64, error) { return 0, m.kv.Revoke(ctx, id) })
+}
+
+// reshape splits or merges ranges, or converts the keyspace. The cluster may refuse, and the content stays the same.
+func (m *mirror) reshape(ctx context.Context) error {
+	switch {
+	case m.sharded && oneIn(m.r, 3):
+		_, _ = m.client.MergeRange(ctx, m.kv.Name(), m.drawKey())
+	case m.sharded:
+		_, _, _ = m.client.SplitRange(ctx, m.kv.Name(), m.drawKey())
+	default:
+		step := oneOf(m.r, "--sharded --yes", "--single", "--finish --yes")
+		_, err := m.c.operate(ctx, m.r, "keyspace convert %s %s", m.kv.Name(), step)
+		m.sharded = err == nil && step == "--finish --yes"
+	}
+	return nil
+}
+
+// verify reads all keys in one of several ways, and compares them with the map.
+func (m *mirror) verify(ctx context.Context) error {
+	if oneIn(m.r, 4) && m.written > 0 {
+		return m.readStale(ctx)
+	}
+	return m.try(ctx, "read", func() error { return m.compare(ctx, m.kv) })
+}
+
+// compare checks that a keyspace has the content of the map.
+func (m *mirror) compare(ctx context.Context, kv goclient.KV) error {
+	var got []goclient.KeyValue
+	if oneIn(m.r, 2) {
+		for found, err := range kv.Scan(ctx, goclient.ScanOptions{Span: goclient.All()}) {
+			if err != nil {
+				return err
+			}
+			got = append(got, found)
+		}
+	} else {
+		for query := (goclient.Query{Limit: 1 + m.r.Int63n(8)}); ; query.Start = got[len(got)-1].Key + "\x00" {
+			page, err := kv.GetRange(ctx, query)
+			if err != nil {
+				return err
+			}
+			if got, query.Revision = append(got, page.KVs...), page.Revision; !page.More {
+				break
+			}
+		}
+	}
+	var keys []string
+	for _, found := range got {
+		if want := m.keys[found.Key].value; string(found.Value) != want {
+			return wrongf("key %s of %s has the value %.20q, want %.20q", found.Key, kv.Name(), found.Value, want)
+		}
+		keys = append(keys, found.Key)
+	}
+	if want := slices.Sorted(maps.Keys(m.keys)); !slices.Equal(keys, want) {
+		return wrongf("%s has the keys %q, want %q", kv.Name(), keys, want)
+	}
+	return nil
+}
+
+// readStale reads from any replica, at a revision that the cluster has returned. Only a fault keeps a replica behind.
+func (m *mirror) readStale(ctx context.Context) error {
+	pause(ctx, nil, m.c.stretch(time.Second))
+	_, err := m.kv.GetRange(ctx, goclient.Query{Span: goclient.Key(m.drawKey()), Revision: m.written, Stale: true})
+	return err
+}
+
+// follow compares the updates of a watch with the changes, until the watch ends.
+func (m *mirror) follow(ctx context.Context, from int64, slowness time.Duration) error {
+	for update, err := range m.kv.Watch(ctx, goclient.WatchOptions{From: from, PrevKV: true, Progress: true}) {
+		if err == nil {
+			err = m.noteUpdate(update)
+		}
+		if err != nil {
+			return err
+		}
+		pause(ctx, nil, slowness)
+	}
+	return ctx.Err()
+}
+
+func (m *mirror) noteUpdate(u goclient.Update) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	seen := make(map[int]int)
+	for _, e := range u.Events {
+		next := m.unseen[e.Key]
+		if len(next) == 0 || next[0].value != string(e.Value) {
+			return wrongf("a watch of %s returns %s=%.20q at revision %d out of order",
+				m.kv.Name(), e.Key, e.Value, u.Revision)
+		}
+		seen[next[0].write]++
+		if m.unseen[e.Key] = next[1:]; len(next) == 1 {
+			delete(m.unseen, e.Key)
+		}
+	}
+	for write, count := range seen {
+		if count != m.changes[write] {
+			return wrongf("revision %d of %s has %d of the %d changes of a write",
+				u.Revision, m.kv.Name(), count, m.changes[write])
+		}
+	}
+	return nil
+}
+
+// watchTimeout limits the time until a watch has caught up, or has noticed the drop of its keyspace.
+const watchTimeout = time.Minute
+
+// liveKeyspace changes a keyspace while it watches it, and then compacts and drops it.
+func liveKeyspace(ctx context.Context, c *Cluster, r *base.Rand) error {
+	return withMirror(ctx, c, r, oneIn(r, 3), func(m *mirror) error {
+		_, start, err := m.kv.Count(ctx, goclient.All())
+		if err != nil {
+			return err
+		}
+		watching, stop := context.WithCancel(ctx)
+		ended, slowness := make(chan error, 1), oneOf(r, 0, 300*time.Millisecond)
+		go func() { ended <- m.follow(watching, start+1, slowness) }()
+		if err = m.change(ctx, 30); err == nil {
+			err = m.endLife(ctx, start+1, ended)
+		}
+		stop()
+		if _, wrong := errors.AsType[*wrongResult](err); !wrong && len(ended) > 0 {
+			return errors.Join(err, <-ended)
+		}
+		return err
+	})
+}
+
+// endLife waits for the watch of a mirror, compacts the keyspace, and drops it, which must end the watch.
+func (m *mirror) endLife(ctx context.Context, first int64, ended <-chan error) error {
+	ctx, cancel := m.c.withTimeout(ctx, watchTimeout)
+	defer cancel()
+	err := eventually(ctx, func(context.Context) error {
+		m.mu.Lock()
+		defer m.mu.Unlock()
+		if len(m.unseen) > 0 && len(ended) == 0 {
+			return fmt.Errorf("the watch of %s lacks changes of %q", m.kv.Name(), slices.Sorted(maps.Keys(m.unseen)))
+		}
+		return nil
+	})
+	if err != nil || len(ended) > 0 {
+		return err
+	}
+	if m.written > first {
+		if err := errors.Join(m.cancelWatch(ctx, first), m.kv.Compact(ctx, m.written)); err != nil {
+			return err
+		}
+	}
+	if err := m.try(ctx, "read after a compaction", func() error { return m.compare(ctx, m.kv) }); err != nil {
+		return err
+	}
+	if err := m.drop(ctx); err != nil {
+		return err
+	}
+	select {
+	case err := <-ended:
+		if _, gone := errors.AsType[*goclient.NoKeyspace](err); !gone && status.Code(err) != codes.NotFound {
+			return fmt.Errorf("the watch of the dropped keyspace %s has ended with: %w", m.kv.Name(), err)
+		}
+		return nil
+	case <-ctx.Done():
+		return fmt.Errorf("the watch of %s continues after the drop", m.kv.Name())
+	}
+}
+
+// cancelWatch checks that a watch ends with its context.
+func (m *mirror) cancelWatch(ctx context.Context, from int64) error {
+	watching, cancel := context.WithCancel(ctx)
+	defer cancel()
+	for _, err := range m.kv.Watch(watching, goclient.WatchOptions{From: from}) {
+		if err == nil && watching.Err() != nil && ctx.Err() == nil {
+			return wrongf("a watch of %s continues after the end of its context", m.kv.Name())
+		}
+		pause(ctx, nil, time.Second)
+		cancel()
+	}
+	return nil
+}

@@ -1,0 +1,163 @@
+package jepsen
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// Chore is a task of an operator or an application that checks its own results, such as taking a backup and restoring
+// it. Chores are repeated beside the workloads and the faults, where they may fail, but must never see a wrong result.
+// After the last fault, each chore must succeed.
+type Chore struct {
+	Name  string
+	About string // one line
+	Needs []Capability
+	// Do returns a *wrongResult if the cluster has broken a promise, and any other error if it gave up.
+	Do func(ctx context.Context, c *Cluster, r *base.Rand) error
+}
+
+// Secure is a cluster with TLS and users.
+const Secure Capability = "secure"
+
+// AllChores returns the chores that can run beside workloads.
+func AllChores() []Chore {
+	secure := []Capability{Secure}
+	return []Chore{
+		{Name: "inspect", About: "runs the commands that only read", Do: inspect},
+		{Name: "keyspace", About: "creates, uses and drops a keyspace, with the Go client", Do: liveKeyspace},
+		{Name: "backup", About: "saves snapshots, and restores them into new clusters", Do: backUp},
+		{Name: "sessions", About: "competes for locks and leaderships, with the Go client", Do: compete},
+		{Name: "etcd", About: "uses watches, leases, locks and maintenance with etcd's client", Do: useEtcdClient},
+		{Name: "http", About: "uses the health checks, the metrics, the REST API and etcd's gateway", Do: useHTTP},
+		{Name: "config", About: "rolls settings out and back, and cancels that", Do: rollOut},
+		{Name: "users", About: "grants and revokes roles, certificates and passwords", Needs: secure, Do: manageUsers},
+		{Name: "ca", About: "rotates the CA, and manages tokens", Needs: secure, Do: rotateCA},
+	}
+}
+
+// wrongResult is a broken promise, which no fault can excuse.
+type wrongResult struct{ what string }
+
+func (e *wrongResult) Error() string { return e.what }
+
+func wrongf(format string, args ...any) error { return &wrongResult{fmt.Sprintf(format, args...)} }
+
+const (
+	// choreInterval is the longest pause between two runs of a chore.
+	choreInterval = 8 * time.Second
+	// choreTimeout limits one run of a chore.
+	choreTimeout = 10 * time.Minute
+)
+
+// startChores repeats each chore until stop is called, which waits for the current runs.
+func (r *run) startChores(ctx context.Context, rand *base.Rand) (stop func()) {
+	stopped := make(chan struct{})
+	var all sync.WaitGroup
+	for _, chore := range r.Chores {
+		rand := base.NewRand(rand.Uint64())
+		all.Go(func() {
+			for pause(ctx, stopped, time.Duration(rand.Int63n(int64(choreInterval)))) {
+				_ = r.doChore(ctx, chore, rand) // a fault may be the cause
+			}
+		})
+	}
+	return func() {
+		close(stopped)
+		all.Wait()
+	}
+}
+
+// doChore runs a chore once, and records a wrong result. It returns other errors.
+func (r *run) doChore(ctx context.Context, chore Chore, rand *base.Rand) error {
+	ctx, cancel := r.withTimeout(ctx, choreTimeout)
+	defer cancel()
+	r.Logger.Info("chore started", "chore", chore.Name)
+	err := chore.Do(ctx, r.cluster, rand)
+	r.Logger.Info("chore ended", "chore", chore.Name, "error", err)
+	if _, wrong := errors.AsType[*wrongResult](err); wrong {
+		r.cluster.violated("chore "+chore.Name, "%v", err)
+		return nil
+	}
+	return err
+}
+
+// finishChores runs each chore in the healthy cluster, and then the finale. A virtual cluster must also come to rest,
+// and stop cleanly.
+func (r *run) finishChores(ctx context.Context) {
+	c, rand := r.cluster, base.NewRand(r.Seed)
+	check := func(name string, do func() error) {
+		for _, f := range c.takeViolations() {
+			r.report.fail(-1, f.Checker, "%s", f.What)
+		}
+		if len(r.report.Failures) > 0 {
+			return // the cluster may be broken, and then each further check would only wait for its timeout
+		}
+		if err := do(); err != nil {
+			r.report.fail(-1, name, "%v", err)
+		}
+	}
+	if c.machines != nil {
+		check("the cluster comes to rest", func() error { return c.awaitQuiet(ctx) })
+	}
+	for _, chore := range slices.Concat(r.Chores, r.Finale) {
+		check("chore "+chore.Name+" succeeds without faults", func() error { return r.doChore(ctx, chore, rand) })
+	}
+	if c.machines != nil {
+		check("nodes stop gracefully", c.stopAll)
+		for _, stacks := range c.config.World.Leaks() {
+			r.report.fail(-1, "no leaked goroutines", "%s", stacks)
+		}
+	}
+	check("", func() error { return nil })
+}
+
+// inspect runs some of the commands that only read.
+func inspect(ctx context.Context, c *Cluster, r *base.Rand) error {
+	for range 4 {
+		line := oneOf(r, c.inspections(r)...)
+		_, err := c.operate(ctx, r, "%s -o %s", line, oneOf(r, "table", "json"))
+		if line == "debug check" && exitCode(err) == exitInconsistent {
+			return wrongf("%v", err)
+		}
+		if code := exitCode(err); code != 0 && code <= exitUsage { // higher codes are answers, such as "not safe"
+			return err
+		}
+	}
+	if !oneIn(r, 8) {
+		return nil
+	}
+	bundle := c.newPath("bundle") + ".tar.gz"
+	if _, err := c.operate(ctx, r, "debug bundle %s", bundle); err != nil {
+		return err
+	}
+	if _, err := c.command(ctx, "replay", bundle); exitCode(err) == exitInconsistent {
+		return wrongf("%v", err)
+	}
+	return nil
+}
+
+func (c *Cluster) inspections(r *base.Rand) []string {
+	node, ownRange := oneOf(r, c.Nodes...).Name, 2+r.Int63n(3) // r1 is not in the index
+	lines := []string{
+		"status --ranges", "node ls", "node matrix", "node safe-to-stop " + node, "keyspace ls", "range ls",
+		fmt.Sprint("range show ", ownRange), fmt.Sprint("range why ", ownRange), "op ls --all", "events --limit 50",
+		"events --node " + node, "policy show", "what-if --stop " + node, "what-if --drain " + node,
+		"what-if replicas=3",
+		"upgrade status", "config ls", "debug check", "debug records", "debug metrics", "shard-group ls",
+	}
+	if c.group != nil {
+		shard := fmt.Sprint(groupName, "/", oneOf(r, c.group.shards...))
+		lines = append(lines, "shard ls "+groupName, "shard-group show "+groupName,
+			"shard show "+shard, "shard why "+shard)
+	}
+	if c.config.Secure {
+		lines = append(lines, "ca status", "cert ls", "token ls", "user ls")
+	}
+	return lines
+}

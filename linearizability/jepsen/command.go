@@ -1,0 +1,165 @@
+package jepsen
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	goclient "github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// The harness runs the command cairn as an operator would. Whatever happens to the cluster, a command must end.
+
+const (
+	// commandTimeout is the time after which a command hangs. Those that wait get a shorter --timeout.
+	commandTimeout = 3 * time.Minute
+	// interruptTimeout is the time in which a command must end after Ctrl-C.
+	interruptTimeout = 15 * time.Second
+)
+
+const adminSocket = "admin.sock" // in the store of a secure node
+
+// Exit codes of cairn. See docs/operations.md.
+const (
+	exitUsage        = 2
+	exitInconsistent = 3 // of cairn debug check
+)
+
+// commandError is the failure of a command.
+type commandError struct {
+	line   string
+	code   int
+	output string // the standard error
+}
+
+func (e *commandError) Error() string {
+	return fmt.Sprintf("cairn %s: exit code %d: %s", e.line, e.code, strings.TrimSpace(e.output))
+}
+
+// exitCode returns the exit code of a command; -1 for other errors.
+func exitCode(err error) int {
+	if failed, ok := errors.AsType[*commandError](err); ok {
+		return failed.code
+	}
+	if err != nil {
+		return -1
+	}
+	return 0
+}
+
+// command runs cairn, and returns its standard output. The end of ctx interrupts it.
+func (c *Cluster) command(ctx context.Context, args ...string) (string, error) {
+	var out, errOut bytes.Buffer
+	cmd := exec.CommandContext(ctx, c.binary, args...)
+	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = &out, &errOut, interruptTimeout
+	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
+	if err := cmd.Start(); err != nil {
+		return "", err
+	}
+	hangs := time.AfterFunc(c.stretch(commandTimeout), func() { _ = cmd.Process.Signal(syscall.SIGQUIT) })
+	err := cmd.Wait()
+	failure := &commandError{strings.Join(args, " "), cmd.ProcessState.ExitCode(), errOut.String()}
+	switch status := cmd.ProcessState.Sys().(syscall.WaitStatus); {
+	case !hangs.Stop(), status.Signaled() && status.Signal() == syscall.SIGKILL:
+		c.violated("commands end", "%v", failure)
+	case failure.code == exitUsage && !strings.Contains(failure.output, "unknown node"): // it may have left
+		c.violated("commands accept valid arguments", "%v", failure)
+	case failure.code == 0:
+		return out.String(), nil
+	}
+	return out.String(), errors.Join(failure, context.Cause(ctx), ignoreExit(err))
+}
+
+func ignoreExit(err error) error {
+	if _, exited := errors.AsType[*exec.ExitError](err); exited {
+		return nil
+	}
+	return err
+}
+
+// operateAt runs a command against a node. The line is split at spaces after it is formatted.
+func (c *Cluster) operateAt(ctx context.Context, n *Node, format string, args ...any) (string, error) {
+	line := append(strings.Fields(fmt.Sprintf(format, args...)), "--host", n.ClientAddr)
+	if c.certs != "" {
+		line = append(line, "--certs", c.certs)
+	}
+	return c.command(ctx, line...)
+}
+
+// operate runs a command against a random node.
+func (c *Cluster) operate(ctx context.Context, r *base.Rand, format string, args ...any) (string, error) {
+	return c.operateAt(ctx, c.Nodes[c.randomNode(r)], format, args...)
+}
+
+// operateJSON runs a command against a random node, and decodes its output into v.
+func (c *Cluster) operateJSON(ctx context.Context, r *base.Rand, v any, format string, args ...any) error {
+	out, err := c.operate(ctx, r, format+" -o json", args...)
+	if err != nil {
+		return err
+	}
+	return json.Unmarshal([]byte(out), v)
+}
+
+// operateLocally runs a command through the admin socket of one node after the other, until it succeeds.
+func (c *Cluster) operateLocally(ctx context.Context, args ...string) (out string, err error) {
+	ctx, cancel := c.withTimeout(ctx, startTimeout)
+	defer cancel()
+	for {
+		for _, n := range c.Nodes {
+			if _, missing := os.Stat(filepath.Join(n.store, adminSocket)); missing != nil || !n.Running() {
+				continue
+			}
+			if out, err = c.command(ctx, slices.Concat(args, []string{"--host", n.store})...); err == nil {
+				return out, nil
+			}
+		}
+		if !pause(ctx, nil, time.Second) {
+			return "", errors.Join(err, fmt.Errorf("cairn %s: %w", strings.Join(args, " "), ctx.Err()))
+		}
+	}
+}
+
+func (c *Cluster) securityFlags() []string {
+	if c.config.Secure {
+		return nil
+	}
+	return []string{"--insecure"}
+}
+
+// logIn gives the harness a new certificate of an admin. Existing clients use it for their next connection.
+func (c *Cluster) logIn(ctx context.Context) error {
+	dir := filepath.Join(c.config.Dir, "harness")
+	_, err := c.operateLocally(ctx, "user", "add", "harness", "--role", "admin", "--out", dir)
+	if err == nil && c.certs == "" {
+		c.certs = dir
+		c.credentials, err = goclient.LoadCredentials(dir)
+	}
+	return err
+}
+
+// joinToken returns a token for a new node; "" if the cluster is insecure.
+func (c *Cluster) joinToken(ctx context.Context) (string, error) {
+	if !c.config.Secure {
+		return "", nil
+	}
+	out, err := c.operateLocally(ctx, "token", "create")
+	return strings.TrimSpace(out), err
+}
+
+// newName returns a name that is unique in the run.
+func (c *Cluster) newName(prefix string) string { return fmt.Sprint(prefix, c.lastName.Add(1)) }
+
+// newPath returns the path of a file that does not exist yet.
+func (c *Cluster) newPath(prefix string) string {
+	return filepath.Join(c.config.Dir, c.newName(prefix))
+}

@@ -1,0 +1,235 @@
+package jepsen
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability/virtual"
+)
+
+// Virtual is a cluster on simulated machines, which can lose their power, and tell what they are doing.
+const Virtual Capability = "virtual"
+
+const needsVirtual = "needs virtual time: see jepsen search"
+
+// addMachines creates a simulated machine for each node, and returns the addresses of the nodes.
+func (c *Cluster) addMachines(nodes int) (addresses []string) {
+	for i := range nodes {
+		m := c.config.World.AddMachine(fmt.Sprint("node", i+1), netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
+		c.machines, addresses = append(c.machines, m), append(addresses, net.JoinHostPort(m.IP.String(), nodePort))
+	}
+	c.links = virtualLinks{c}
+	c.countSteps()
+	for from := range nodes {
+		for to := range nodes {
+			_ = c.Unshape(from, to) // sets the latency, and never fails
+		}
+	}
+	return addresses
+}
+
+// probePause is the pause between the calls of a client that looks for any failed request. In virtual time, a sync of
+// the disk and a failover take as long as in reality, but calls cost much more.
+func (c *Cluster) probePause() time.Duration {
+	if c.machines != nil {
+		return 10 * appPause
+	}
+	return appPause
+}
+
+// virtualLinks implements links for simulated machines. Clients are close to every zone.
+type virtualLinks struct{ c *Cluster }
+
+func (v virtualLinks) link(from, to int) *virtual.Link {
+	machine := func(i int) *virtual.Machine {
+		if i == Clients {
+			return v.c.config.World.Home()
+		}
+		return v.c.machines[i]
+	}
+	return machine(from).LinkTo(machine(to))
+}
+
+func (v virtualLinks) cut(from, to int) error {
+	v.link(from, to).Cut = true
+	return nil
+}
+
+func (v virtualLinks) mend(from, to int) error {
+	v.link(from, to).Cut = false
+	return nil
+}
+
+func (v virtualLinks) shape(from, to int, rule LinkRule) error {
+	if from != Clients && to != Clients && zone(from) != zone(to) {
+		rule.Delay += v.c.roundTrip / 2
+	}
+	l := v.link(from, to)
+	l.Delay, l.Jitter, l.Loss, l.BytesPerSecond = rule.Delay, rule.Jitter, rule.Loss, rule.BytesPerSecond
+	return nil
+}
+
+func (v virtualLinks) unshape(from, to int) error { return v.shape(from, to, LinkRule{}) }
+
+// startRoughly starts one of the first nodes at a random time. Sometimes its machine loses power soon afterwards.
+func (c *Cluster) startRoughly(ctx context.Context, n *Node) error {
+	pause(ctx, nil, rand.N(time.Second)*time.Duration(rand.IntN(2)))
+	if err := n.start(); err != nil || rand.IntN(2*c.Len()) != 0 {
+		return err
+	}
+	pause(ctx, nil, rand.N(c.stretch(2*time.Second)))
+	return errors.Join(c.losePower(n.Index), n.start())
+}
+
+// machineNemeses disturb simulated machines.
+func machineNemeses() []Nemesis {
+	row := func(name, class, about string, begin beginFunc) Nemesis {
+		return Nemesis{Name: name, Class: class, About: about, Needs: []Capability{Virtual}, Begin: begin}
+	}
+	return []Nemesis{
+		row("power-one", "F02", "a machine loses its power and its unsynced writes", cutPower(one)),
+		row("power-own-leader", "F02", "the leader of one of Cairn's own ranges loses power", cutPower(ownLeader)),
+		row("power-majority", "F02", "a majority of the machines loses power", cutPower(majority)),
+		row("power-all", "F02", "all machines lose power", cutPower(everyNode)),
+		row("power-at-step", "F02", "a machine loses power in the middle of a rare step", cutPower(atRareStep)),
+		row("kill-at-step", "F01", "kills a node in the middle of a rare step", kill(atRareStep)),
+		row("pause-at-step", "F03", "pauses a node in the middle of a rare step", hold(atRareStep)),
+		row("pause-own-leader", "F03", "pauses the leader of one of Cairn's own ranges", hold(ownLeader)),
+		row("starve-one", "F03", "a machine is overloaded", starve(one)),
+		row("starve-all", "F03", "all machines are overloaded", starve(everyNode)),
+		row("isolate-at-step", "F04", "isolates a node in the middle of a rare step", cut(isolated(atRareStep))),
+		row("isolate-own-leader", "F04", "isolates the leader of one of Cairn's own ranges", cut(isolated(ownLeader))),
+		row("reset-connections", "F06", "all connections of a machine break", resetConnections),
+		row("machine-disk-stall", "F09", "all syncs of a machine block", stallDisk(one)),
+		row("machine-disk-stall-at-step", "F09", "the same, in the middle of a rare step", stallDisk(atRareStep)),
+		// On a full disk, shardkv ends with a panic, which would end all simulated processes.
+		{Name: "machine-disk-full", Class: "F09", About: "no file of a machine can grow",
+			Needs: []Capability{Virtual, Alone}, Begin: fillMachineDisk},
+	}
+}
+
+// losePower cuts the power of a node's machine, and waits until its processes have ended.
+func (c *Cluster) losePower(i int) error {
+	n := c.allNodes()[i]
+	n.expectExit(true)
+	n.database().expectExit(true)
+	c.machines[i].LosePower()
+	return n.end(syscall.SIGKILL)
+}
+
+func cutPower(choose chooseNodes) beginFunc {
+	restart := func(ctx context.Context, c *Cluster, i int) error { return c.Restart(ctx, i) }
+	return applyTo("cut the power of", choose, (*Cluster).losePower, restart)
+}
+
+// onMachines returns a nemesis that calls set with true for each chosen machine, and with false to heal it.
+func onMachines(verb string, choose chooseNodes, set func(m *virtual.Machine, faulty bool)) beginFunc {
+	return applyTo(verb, choose, func(c *Cluster, i int) error {
+		set(c.machines[i], true)
+		return nil
+	}, func(_ context.Context, c *Cluster, i int) error {
+		set(c.machines[i], false)
+		return nil
+	})
+}
+
+func starve(choose chooseNodes) beginFunc {
+	return onMachines("overloaded", choose, func(m *virtual.Machine, faulty bool) {
+		longest := time.Duration(0)
+		if faulty {
+			longest = time.Millisecond << rand.IntN(10)
+		}
+		m.Starve(longest)
+	})
+}
+
+func stallDisk(choose chooseNodes) beginFunc {
+	return onMachines("stalled the disk of", choose, (*virtual.Machine).StallDisk)
+}
+
+func resetConnections(_ context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	chosen := drawNodes(c, r, 1)
+	c.machines[chosen[0]].ResetConnections()
+	return "reset the connections of " + c.names(chosen), nil, nil
+}
+
+// fillMachineDisk fills a disk. The node may exit, and the heal restarts it.
+func fillMachineDisk(_ context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	i := c.randomNode(r)
+	c.Nodes[i].expectExit(true)
+	c.machines[i].FillDisk(true)
+	return "filled the disk of " + c.Nodes[i].Name, func(ctx context.Context) error {
+		c.machines[i].FillDisk(false)
+		return errors.Join(c.Kill(i), c.Restart(ctx, i))
+	}, nil
+}
+
+// ownLeader chooses the leader of the index or of sys, or any node if there is none.
+func ownLeader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
+	if i, err := c.Leader(ctx, oneOf(r, base.KeyspaceMeta, base.KeyspaceSys)); err == nil {
+		return []int{i}, nil
+	}
+	return one(ctx, c, r)
+}
+
+// stepTimeout limits the wait for a rare step.
+const stepTimeout = 8 * time.Second
+
+// atRareStep waits until a node logs a message or changes a directory, and chooses that node at once. The more often
+// the same has happened in this run, the less likely it is chosen. If nothing happens, it chooses any node.
+func atRareStep(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
+	chosen, waiting := make(chan struct{}), true
+	node := -1
+	c.config.World.Observe(func(e virtual.Event) bool {
+		i := slices.Index(c.machines[:c.Len()], e.Machine)
+		if waiting && i >= 0 && r.Int63n(int64(2+c.steps[stepName(e)]/2)) == 0 {
+			node, waiting = i, false
+			close(chosen)
+		}
+		return waiting
+	})
+	pause(ctx, chosen, stepTimeout)
+	if waiting = false; node < 0 {
+		return one(ctx, c, r)
+	}
+	return []int{node}, nil
+}
+
+// countSteps counts the steps of the nodes from now on.
+func (c *Cluster) countSteps() {
+	c.steps = make(map[string]int)
+	c.config.World.Observe(func(e virtual.Event) bool {
+		if e.Machine != c.config.World.Home() {
+			c.steps[stepName(e)]++
+		}
+		return true
+	})
+}
+
+// stepName returns the message of a log line, or the name of a file without its digits.
+func stepName(e virtual.Event) string {
+	if e.File != "" {
+		return "file " + strings.Trim(e.File, "0123456789")
+	}
+	_, message, _ := strings.Cut(e.Output, " msg=")
+	end := " "
+	if strings.HasPrefix(message, `"`) {
+		message, end = message[1:], `"`
+	}
+	message, _, _ = strings.Cut(message, end)
+	return message
+}
+
+func oneOf[T any](r *base.Rand, of ...T) T { return of[r.Int63n(int64(len(of)))] }
+
+// oneIn returns true with a probability of 1/n.
+func oneIn(r *base.Rand, n int64) bool { return r.Int63n(n) == 0 }

@@ -1,0 +1,168 @@
+package jepsen
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime/debug"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn/linearizability/virtual"
+)
+
+// Each scenario runs in a process of its own, because a simulation cannot be cleaned up. The process reads and writes
+// these files in its working directory, beside the report.
+const (
+	scenarioFile = "scenario.json"
+	outcomeFile  = "outcome.json"
+	logFile      = "merged.log" // of all nodes, commands and faults, in the order of time
+	crashFile    = "crash.txt"  // the standard error of the process
+)
+
+// Outcome is the result of a scenario.
+type Outcome struct {
+	Failures []Failure      `json:"failures"`
+	Hash     string         `json:"hash"` // see virtual.World.Hash
+	Virtual  time.Duration  `json:"virtual_ns"`
+	CPU      time.Duration  `json:"cpu_ns"`
+	Steps    map[string]int `json:"steps"` // how often nodes have logged each message, and changed each file
+}
+
+// Limits of a scenario with up to nine nodes. A larger one gets proportionally more.
+const (
+	cpuLimit    = 2 * time.Minute
+	memoryLimit = 6 << 30
+	idleLimit   = 20 * cpuLimit // of real time, for a process that is stuck without using the CPU
+)
+
+// Play runs the scenario in the working directory, in this process, which must be built by Build.
+func Play() error {
+	s, err := ReadScenario(scenarioFile)
+	if err != nil {
+		return err
+	}
+	log, err := os.OpenFile(logFile, os.O_WRONLY|os.O_CREATE|os.O_TRUNC|os.O_APPEND, 0o644)
+	if err != nil {
+		return err
+	}
+	defer log.Close()
+	go enforceLimits(int64(1 + s.Nodes/10))
+	var out Outcome
+	var failure error
+	err = virtual.Run(s.Seed, log, func(w *virtual.World) {
+		var report *Report
+		if report, out.Steps, failure = s.play(w, slog.New(slog.NewTextHandler(log, nil))); failure == nil {
+			out.Failures, out.Hash, out.Virtual = report.Failures, fmt.Sprintf("%016x", w.Hash()), w.Elapsed()
+		}
+	})
+	if err = errors.Join(err, failure); err != nil {
+		return err
+	}
+	return writeJSON(outcomeFile, out)
+}
+
+// enforceLimits crashes the process, with the stacks of all goroutines, when it hangs, spins or uses too much memory.
+func enforceLimits(factor int64) {
+	debug.SetTraceback("all")
+	start := time.Now()
+	for range time.Tick(time.Second) {
+		var used syscall.Rusage
+		_ = syscall.Getrusage(syscall.RUSAGE_SELF, &used) // fails only for invalid arguments
+		cpu := time.Duration(used.Utime.Nano() + used.Stime.Nano())
+		tooLarge := used.Maxrss<<10 > memoryLimit*min(factor, 2)
+		if cpu/time.Duration(factor) > cpuLimit || tooLarge || time.Since(start) > idleLimit {
+			panic(fmt.Sprintf("the scenario exceeds its limits, with %s of CPU time and %d MiB", cpu, used.Maxrss>>10))
+		}
+	}
+}
+
+// ReadScenario reads and validates a scenario file.
+func ReadScenario(path string) (s Scenario, err error) {
+	raw, err := os.ReadFile(path)
+	if err != nil {
+		return s, err
+	}
+	in := json.NewDecoder(bytes.NewReader(raw))
+	in.DisallowUnknownFields()
+	if err = in.Decode(&s); err == nil {
+		err = s.Validate()
+	}
+	if err != nil {
+		return s, fmt.Errorf("%s: %w", path, err)
+	}
+	return s, nil
+}
+
+func writeJSON(path string, v any) error {
+	raw, err := json.MarshalIndent(v, "", "  ")
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(path, append(raw, '\n'), 0o644)
+}
+
+// Player runs scenarios, each in a new process. It is safe for concurrent use.
+type Player struct {
+	Binary string   // absolute path of a binary from Build
+	Env    []string // added to the environment of the processes
+}
+
+// Build builds cmd/jepsen for virtual time into dir. root is the directory of the module, and planted is as for
+// virtual.WriteOverlay. With cover, processes write the coverage of package node and below to $GOCOVERDIR.
+func Build(ctx context.Context, root, dir string, planted map[string]string, cover bool) (*Player, error) {
+	dir, err := filepath.Abs(dir)
+	if err != nil {
+		return nil, err
+	}
+	overlay, err := virtual.WriteOverlay(ctx, root, filepath.Join(dir, "overlay"), planted)
+	if err != nil {
+		return nil, err
+	}
+	p := &Player{Binary: filepath.Join(dir, "player")}
+	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags=-w", "-overlay", overlay, "-o", p.Binary}
+	if cover {
+		args = append(args, "-cover", "-coverpkg=./node/...,./cmd/jepsen")
+	}
+	cmd := exec.CommandContext(ctx, "go", append(args, "./cmd/jepsen")...)
+	cmd.Dir, cmd.Env = root, append(os.Environ(), "CGO_ENABLED=0")
+	if out, err := cmd.CombinedOutput(); err != nil {
+		return nil, fmt.Errorf("building for virtual time: %w\n%s", err, out)
+	}
+	return p, nil
+}
+
+// Play runs a scenario, and replaces dir by its report. A crash is a failure of the scenario, not an error.
+func (p *Player) Play(ctx context.Context, s Scenario, dir string) (*Outcome, error) {
+	err := errors.Join(os.RemoveAll(dir), os.MkdirAll(dir, 0o755), writeJSON(filepath.Join(dir, scenarioFile), s))
+	if err != nil {
+		return nil, err
+	}
+	var crash bytes.Buffer
+	cmd := exec.CommandContext(ctx, p.Binary, "play")
+	cmd.Dir, cmd.Stderr, cmd.SysProcAttr = dir, &crash, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	cmd.Env = append([]string{"GOMAXPROCS=1", "GOGC=200", "TZ=UTC"}, p.Env...)
+	err = cmd.Run()
+	if cmd.ProcessState == nil || ctx.Err() != nil {
+		return nil, errors.Join(err, ctx.Err())
+	}
+	out := &Outcome{}
+	if err != nil {
+		first, _, _ := strings.Cut(crash.String(), "\n")
+		out.Failures = []Failure{{-1, "no crash", fmt.Sprintf("%s (%v): see %s", first, err, crashFile)}}
+		err = os.WriteFile(filepath.Join(dir, crashFile), crash.Bytes(), 0o644)
+	} else if raw, missing := os.ReadFile(filepath.Join(dir, outcomeFile)); missing == nil {
+		err = json.Unmarshal(raw, out)
+	} else {
+		err = missing
+	}
+	out.CPU = cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()
+	return out, err
+}

@@ -1,0 +1,264 @@
+package jepsen
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability"
+	"github.com/cairndb/cairn/linearizability/virtual"
+	"github.com/cairndb/cairn/linearizability/workloads"
+)
+
+// Scenario describes a run in virtual time. Its JSON encoding is the format of scenario files.
+type Scenario struct {
+	// Seed decides all that the other fields leave open: the targets of faults, the requests, and the schedule.
+	Seed            uint64   `json:"seed"`
+	Nodes           int      `json:"nodes"`
+	Secure          bool     `json:"secure,omitempty"`
+	Database        Database `json:"database,omitempty"`
+	RoundTripMillis int64    `json:"round_trip_ms,omitempty"` // between zones
+	Flags           []string `json:"flags,omitempty"`         // of cairn start
+	Workloads       []string `json:"workloads"`
+	Chores          []string `json:"chores,omitempty"`
+	Rounds          []Round  `json:"rounds"`
+	Finale          []string `json:"finale,omitempty"`
+}
+
+// Round is a set of nemeses that are injected in order, held, and healed in the reverse order.
+type Round struct {
+	Nemeses    []string `json:"nemeses"`
+	HoldMillis int64    `json:"hold_ms"`
+	// Hurried starts the next round before the cluster has recovered.
+	Hurried bool `json:"hurried,omitempty"`
+}
+
+// collectorAddress is where nodes send their traces, which are discarded.
+const collectorAddress = "10.0.255.1:4318"
+
+// Draw returns the scenario of a seed. If nodes is 0, it draws their number, too. Each scenario uses only some of the
+// nemeses, workloads and chores, so that no feature always hides another (Groce et al., Swarm Testing, 2012).
+func Draw(seed uint64, nodes int) Scenario {
+	r := base.NewRand(seed)
+	s := Scenario{
+		Seed:            seed,
+		Nodes:           oneOf(r, 3, 3, 3, 3, 3, 3, 4, 4, 4, 5, 5, 5, 6+int(r.Int63n(4))),
+		Secure:          oneIn(r, 3),
+		Database:        oneOf(r, "", "", "", Embedded, Agent, Mixed),
+		RoundTripMillis: oneOf(r, 0, 0, 0, 0, 0, 2, 2, 10, 40, 1+r.Int63n(300)),
+	}
+	if nodes > 0 {
+		s.Nodes = nodes
+	}
+	for _, k := range some(r, workloads.Kinds(), 1+r.Int63n(3)) {
+		s.Workloads = append(s.Workloads, k.Name)
+	}
+	if onShards := oneOf(r, s.Database.Workloads()...); s.Database != "" && !slices.Contains(s.Workloads, onShards) {
+		s.Workloads[0] = onShards
+	}
+	s.drawFlags(r)
+	s.Chores = s.drawChores(r, AllChores(), r.Int63n(4))
+	s.Finale = s.drawChores(r, AllFinales(), r.Int63n(2))
+	s.drawRounds(r)
+	return s
+}
+
+// some returns n random elements, or all.
+func some[T any](r *base.Rand, of []T, n int64) (out []T) {
+	for of = slices.Clone(of); int64(len(out)) < n && len(of) > 0; {
+		i := int(r.Int63n(int64(len(of))))
+		out, of = append(out, of[i]), slices.Delete(of, i, i+1)
+	}
+	return out
+}
+
+func (s *Scenario) drawFlags(r *base.Rand) {
+	flags := []string{
+		"--log-level=debug", "--otlp-endpoint=http://" + collectorAddress, "--watch-progress-notify-interval=1s",
+		"--support-duration=1s", "--quota-backend-bytes=8000000000", "--attribute=ssd",
+	}
+	// The checkers of other workloads must know where ranges split, and which revisions are compacted.
+	if !slices.ContainsFunc(s.Workloads, func(w string) bool { return !slices.Contains(undemanding, w) }) {
+		flags = append(flags, "--split-qps=5", "--split-bytes=1048576", "--auto-compaction-retention=1m")
+	}
+	s.Flags = some(r, flags, r.Int63n(4))
+}
+
+var undemanding = []string{"register", "spread", "set", "bank", "placement", "liveness"}
+
+func (s *Scenario) drawChores(r *base.Rand, all []Chore, n int64) (names []string) {
+	missing := s.missing()
+	all = slices.DeleteFunc(all, func(c Chore) bool {
+		return slices.ContainsFunc(c.Needs, func(need Capability) bool { return missing[need] != "" })
+	})
+	for _, c := range some(r, all, n) {
+		names = append(names, c.Name)
+	}
+	return names
+}
+
+// needsHealth reports whether a nemesis relies on a cluster that works when it begins.
+func needsHealth(n Nemesis) bool { return n.Class == "F11" || n.Class == rangeClass }
+
+func (s *Scenario) drawRounds(r *base.Rand) {
+	all, _ := runnable(AllNemeses(), s.missing())
+	faults := some(r, slices.DeleteFunc(slices.Clone(all), needsHealth), 2+r.Int63n(6))
+	changes := some(r, slices.DeleteFunc(all, func(n Nemesis) bool { return !needsHealth(n) }), 1+r.Int63n(3))
+	if oneIn(r, 3) {
+		changes = append(changes, operatorNemeses()[0])
+	}
+	const rounds = 10
+	for i, recovered := 0, true; i < rounds; i++ {
+		round := Round{HoldMillis: 100 << r.Int63n(7), Hurried: i < rounds-1 && oneIn(r, 4)}
+		if round.HoldMillis += r.Int63n(round.HoldMillis); oneIn(r, 10) {
+			round.HoldMillis = lastingFault.Milliseconds() + r.Int63n(20_000)
+		}
+		count := oneOf[int64](r, 1, 1, 2)
+		if recovered && oneIn(r, 3) {
+			round.Nemeses, count = []string{oneOf(r, changes...).Name}, count-r.Int63n(2)
+		}
+		for _, n := range some(r, faults, count) {
+			round.Nemeses = append(round.Nemeses, n.Name)
+		}
+		s.Rounds, recovered = append(s.Rounds, round), !round.Hurried
+	}
+}
+
+// missing returns the capabilities that the cluster of a scenario lacks.
+func (s *Scenario) missing() map[Capability]string {
+	const why = "not in this scenario"
+	missing := map[Capability]string{Servers: why}
+	for capability, has := range map[Capability]bool{
+		Secure: s.Secure,
+		Alone:  s.Database == "",
+		Shards: s.Database != "",
+		Agents: s.Database == Agent || s.Database == Mixed,
+		Ranges: slices.ContainsFunc(s.Workloads, func(name string) bool {
+			k, _ := workloads.Named(name)
+			return k.SplitKey != nil && (s.Database == "" || !slices.Contains(s.Database.Workloads(), name))
+		}),
+	} {
+		if !has {
+			missing[capability] = why
+		}
+	}
+	return missing
+}
+
+// named returns the elements of all with the given names. The cluster must have what they need.
+func named[T any](s *Scenario, all []T, names []string, describe func(T) (string, []Capability)) (out []T, _ error) {
+	for _, name := range names {
+		i := slices.IndexFunc(all, func(x T) bool { own, _ := describe(x); return own == name })
+		if i < 0 {
+			return nil, fmt.Errorf("unknown name %q: see jepsen list", name)
+		}
+		_, needs := describe(all[i])
+		for _, need := range needs {
+			if s.missing()[need] != "" {
+				return nil, fmt.Errorf("%s needs the capability %s, which this scenario lacks", name, need)
+			}
+		}
+		out = append(out, all[i])
+	}
+	return out, nil
+}
+
+// plan returns the options and the only stage of a scenario, or the reason why it is invalid.
+func (s *Scenario) plan() (o Options, only stage, err error) {
+	const maxNodes = 200 // each needs an address
+	if s.Nodes < zones || s.Nodes > maxNodes || len(s.Workloads) == 0 || s.RoundTripMillis < 0 {
+		return o, only, fmt.Errorf("a scenario needs %d to %d nodes, and a workload", zones, maxNodes)
+	}
+	if !slices.Contains([]Database{"", Embedded, Agent, Mixed}, s.Database) {
+		return o, only, fmt.Errorf("unknown database %q: use embedded, agent or mixed", s.Database)
+	}
+	describeChore := func(c Chore) (string, []Capability) { return c.Name, c.Needs }
+	describeNemesis := func(n Nemesis) (string, []Capability) { return n.Name, n.Needs }
+	describeKind := func(k linearizability.Kind) (string, []Capability) { return k.Name, nil }
+	if o.Workloads, err = named(s, workloads.Kinds(), s.Workloads, describeKind); err != nil {
+		return o, only, err
+	}
+	if o.Chores, err = named(s, AllChores(), s.Chores, describeChore); err != nil {
+		return o, only, err
+	}
+	if o.Finale, err = named(s, AllFinales(), s.Finale, describeChore); err != nil {
+		return o, only, err
+	}
+	only = stage{Name: "scenario", Rest: time.Second, Length: time.Minute}
+	for i, rd := range s.Rounds {
+		nemeses, err := named(s, AllNemeses(), rd.Nemeses, describeNemesis)
+		if err != nil || len(nemeses) == 0 {
+			return o, only, cmp.Or(err, fmt.Errorf("round %d has no nemesis", i+1))
+		}
+		next := round{Nemeses: nemeses, Hold: time.Duration(rd.HoldMillis) * time.Millisecond, Quiet: time.Second}
+		if next.Prelude = rd.Hurried && i < len(s.Rounds)-1; i > 0 && s.Rounds[i-1].Hurried {
+			next.Quiet = next.Hold / 16
+			only.Rounds[i-1].Prelude = !slices.ContainsFunc(nemeses, needsHealth)
+		}
+		only.Rounds = append(only.Rounds, next)
+	}
+	o.Name, o.Seed, o.Clients, o.Pause = fmt.Sprint("seed ", s.Seed), s.Seed, 2*len(o.Workloads), 150*time.Millisecond
+	return o, only, nil
+}
+
+// Validate returns the reason why a scenario cannot be played, if there is one.
+func (s *Scenario) Validate() error {
+	_, _, err := s.plan()
+	return err
+}
+
+// play runs a scenario in a world, and writes its report into the working directory.
+func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, map[string]int, error) {
+	o, only, err := s.plan()
+	if err != nil {
+		return nil, nil, err
+	}
+	collector, err := net.Listen("tcp", collectorAddress)
+	if err != nil {
+		return nil, nil, err
+	}
+	go http.Serve(collector, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
+		_, _ = io.Copy(io.Discard, r.Body)
+	}))
+	ctx := context.Background()
+	logger.Info("scenario started", "timing", w)
+	c, err := Start(ctx, Config{
+		Nodes:     s.Nodes,
+		Dir:       "/cluster",
+		Database:  s.Database,
+		Secure:    s.Secure,
+		Flags:     s.Flags,
+		World:     w,
+		RoundTrip: time.Duration(s.RoundTripMillis) * time.Millisecond,
+		Logger:    logger,
+	})
+	if err != nil {
+		return &Report{Failures: []Failure{{-1, "the cluster starts", err.Error()}}}, nil, nil
+	}
+	o.Dir, o.Logger, o.Limits.Recovery = ".", logger, c.stretch(virtualRecovery)
+	report, err := newRun(c, o).runStages(ctx, []stage{only})
+	return report, c.steps, err
+}
+
+// virtualRecovery limits the recovery after a round. After a cut of half a minute, TCP may wait as long again.
+const virtualRecovery = time.Minute
+
+// String describes a scenario in a few lines.
+func (s Scenario) String() string {
+	var b strings.Builder
+	fmt.Fprintf(&b, "seed %d: %d nodes, secure %t, database %q, round trip %d ms, flags %v\n",
+		s.Seed, s.Nodes, s.Secure, s.Database, s.RoundTripMillis, s.Flags)
+	fmt.Fprintf(&b, "workloads %v, chores %v, finale %v\nrounds:", s.Workloads, s.Chores, s.Finale)
+	for _, rd := range s.Rounds {
+		fmt.Fprintf(&b, " %s(%.1fs)", strings.Join(rd.Nemeses, "+"), float64(rd.HoldMillis)/1000)
+	}
+	return b.String()
+}

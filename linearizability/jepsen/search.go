@@ -1,0 +1,165 @@
+package jepsen
+
+import (
+	"context"
+	"fmt"
+	"iter"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+)
+
+// Search plays many scenarios.
+type Search struct {
+	Player  *Player
+	Dir     string // keeps the reports of failed scenarios, each in a folder with the name of its seed
+	Workers int
+	// Twice plays each scenario again, with another rhythm of the garbage collector. Different hashes are a failure.
+	Twice bool
+	// Played is called after each scenario, by one goroutine at a time. If it returns false, no further
+	// scenario starts.
+	Played func(s Scenario, out *Outcome, sum *Summary) bool
+}
+
+// Summary adds up the outcomes of a search.
+type Summary struct {
+	Played       int
+	Failed       []uint64 // seeds
+	Virtual, CPU time.Duration
+	Steps        map[string]int // number of scenarios in which each step of Outcome.Steps has happened
+}
+
+// Run plays scenarios until there are no more, or Played ends the search. After an error, the summary is incomplete.
+func (s *Search) Run(ctx context.Context, scenarios iter.Seq[Scenario]) (*Summary, error) {
+	sum, more := &Summary{Steps: make(map[string]int)}, true
+	var mu sync.Mutex
+	next, stop := iter.Pull(scenarios)
+	defer stop()
+	take := func() (Scenario, bool) {
+		mu.Lock()
+		defer mu.Unlock()
+		scenario, ok := next()
+		return scenario, ok && more
+	}
+	workers, ctx := errgroup.WithContext(ctx)
+	for range s.Workers {
+		workers.Go(func() error {
+			for scenario, ok := take(); ok; scenario, ok = take() {
+				out, err := s.play(ctx, scenario)
+				if err != nil {
+					return fmt.Errorf("seed %d: %w", scenario.Seed, err)
+				}
+				mu.Lock()
+				sum.add(scenario, out)
+				more = s.Played(scenario, out, sum) && more
+				mu.Unlock()
+			}
+			return nil
+		})
+	}
+	return sum, workers.Wait()
+}
+
+// ReportDir returns the folder with the report of a seed.
+func (s *Search) ReportDir(seed uint64) string { return filepath.Join(s.Dir, fmt.Sprint(seed)) }
+
+func (s *Search) play(ctx context.Context, scenario Scenario) (*Outcome, error) {
+	dir := s.ReportDir(scenario.Seed)
+	out, err := s.Player.Play(ctx, scenario, dir)
+	if err == nil && s.Twice {
+		var second *Outcome
+		other := &Player{Binary: s.Player.Binary, Env: append(slices.Clone(s.Player.Env), "GOGC=130")}
+		second, err = other.Play(ctx, scenario, filepath.Join(dir, "second"))
+		if err == nil && second.Hash != out.Hash {
+			what := fmt.Sprintf("hashes %s and %s: compare %s with second/%[3]s", out.Hash, second.Hash, logFile)
+			out.Failures = append(out.Failures, Failure{-1, "runs are reproducible", what})
+		}
+	}
+	if err == nil && len(out.Failures) == 0 {
+		err = os.RemoveAll(dir)
+	}
+	return out, err
+}
+
+func (sum *Summary) add(s Scenario, out *Outcome) {
+	sum.Played, sum.Virtual, sum.CPU = sum.Played+1, sum.Virtual+out.Virtual, sum.CPU+out.CPU
+	if len(out.Failures) > 0 {
+		sum.Failed = append(sum.Failed, s.Seed)
+	}
+	for step := range maps.Keys(out.Steps) {
+		sum.Steps[step]++
+	}
+}
+
+// shrinkSeeds is the number of seeds with which Shrink tries a smaller scenario. Any change gives a run another
+// schedule, so a bug may need several tries to show again.
+const shrinkSeeds = 3
+
+// Shrink returns the smallest scenario that it finds in which a checker still fails, and calls found for each step.
+// dir is its scratch space. When ctx ends, it returns what it has.
+func (p *Player) Shrink(ctx context.Context, s Scenario, checker, dir string, found func(Scenario)) Scenario {
+	fails := func(smaller Scenario) bool {
+		for try := range uint64(shrinkSeeds) {
+			smaller.Seed = s.Seed + try
+			out, err := p.Play(ctx, smaller, dir)
+			if err == nil && slices.ContainsFunc(out.Failures, func(f Failure) bool { return f.Checker == checker }) {
+				s = smaller
+				return true
+			}
+		}
+		return false
+	}
+	for i := 0; i < len(s.reductions()) && ctx.Err() == nil; {
+		if smaller := s.reductions()[i]; smaller.Validate() == nil && fails(smaller) {
+			found(s)
+		} else {
+			i++
+		}
+	}
+	return s
+}
+
+// reductions returns scenarios that are one step smaller, those with the largest steps first.
+func (s Scenario) reductions() (all []Scenario) {
+	add := func(applies bool, change func(*Scenario)) {
+		if smaller := s; applies {
+			change(&smaller)
+			all = append(all, smaller)
+		}
+	}
+	half := len(s.Rounds) / 2
+	add(half > 0, func(s *Scenario) { s.Rounds = s.Rounds[:half] })
+	add(half > 0, func(s *Scenario) { s.Rounds = s.Rounds[half:] })
+	add(s.Nodes > zones, func(s *Scenario) { s.Nodes = zones })
+	add(s.Database != "", func(s *Scenario) { s.Database = "" })
+	add(s.Secure, func(s *Scenario) { s.Secure = false })
+	add(s.RoundTripMillis > 0, func(s *Scenario) { s.RoundTripMillis = 0 })
+	add(len(s.Flags) > 0, func(s *Scenario) { s.Flags = nil })
+	add(len(s.Finale) > 0, func(s *Scenario) { s.Finale = nil })
+	for i := range s.Chores {
+		add(true, func(s *Scenario) { s.Chores = except(s.Chores, i) })
+	}
+	for i := range s.Workloads {
+		add(true, func(s *Scenario) { s.Workloads = except(s.Workloads, i) })
+	}
+	for i := range s.Rounds {
+		add(true, func(s *Scenario) { s.Rounds = except(s.Rounds, i) })
+	}
+	for i, rd := range s.Rounds {
+		for j := range rd.Nemeses {
+			add(len(rd.Nemeses) > 1, func(s *Scenario) {
+				s.Rounds = slices.Clone(s.Rounds)
+				s.Rounds[i].Nemeses = except(rd.Nemeses, j)
+			})
+		}
+	}
+	return all
+}
+
+// except returns a copy of a slice without one element.
+func except[T any](of []T, i int) []T { return slices.Delete(slices.Clone(of), i, i+1) }

@@ -1,0 +1,125 @@
+package jepsen
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+)
+
+// cairn status must report a problem if, and only if, one lasts. And without faults and clients, a cluster must come to
+// rest.
+
+// problems returns the problems that cairn status reports at a node.
+func (c *Cluster) problems(ctx context.Context, n *Node) (causes []string, err error) {
+	out, err := c.operateAt(ctx, n, "status -o json")
+	if err != nil {
+		return nil, err
+	}
+	var status struct{ Problems []struct{ Cause string } }
+	err = json.Unmarshal([]byte(out), &status)
+	for _, p := range status.Problems {
+		causes = append(causes, p.Cause)
+	}
+	return causes, err
+}
+
+// noProblem checks that no node reports a problem.
+func (c *Cluster) noProblem(ctx context.Context) error {
+	if c.machines == nil { // real nodes that share a busy machine may be slow, and rightly say so
+		return nil
+	}
+	for _, n := range c.Nodes {
+		causes, err := c.problems(ctx, n)
+		if err != nil {
+			return err
+		}
+		causes = slices.DeleteFunc(causes, func(cause string) bool {
+			return c.clockFaults.Load() &&
+				(strings.Contains(cause, "the clock of") || strings.Contains(cause, "ahead of the time"))
+		})
+		if len(causes) > 0 {
+			pause(ctx, nil, time.Second) // a process for each poll would cost too much
+			return fmt.Errorf("%s reports: %s", n.Name, strings.Join(causes, "; "))
+		}
+	}
+	return nil
+}
+
+// lastingFault is the time after which every node must report a fault that stops a node or a link.
+const lastingFault = 15 * time.Second
+
+// stopsNodeOrLink reports whether an operator has to know about the fault of a nemesis.
+func stopsNodeOrLink(n Nemesis) bool {
+	verb, _, _ := strings.Cut(n.Name, "-")
+	return slices.Contains([]string{"kill", "power", "pause", "isolate", "deaf", "mute", "halves", "stop"}, verb) ||
+		strings.Contains(n.Name, "disk-stall")
+}
+
+// checkProblemReported checks, before the heal of a lasting fault, that each node that answers reports a problem.
+func (c *Cluster) checkProblemReported(ctx context.Context, rd round, what string) {
+	if !c.onlyNemesis() || rd.Hold < c.stretch(lastingFault) || !stopsNodeOrLink(rd.Nemeses[0]) {
+		return
+	}
+	for _, n := range c.Nodes {
+		if causes, err := c.problems(ctx, n); err == nil && len(causes) == 0 {
+			c.violated("cairn status reports lasting problems", "%s; %s later, %s reports none", what, rd.Hold, n.Name)
+		}
+	}
+}
+
+const (
+	// quietWindow is the time without a change after which a cluster is at rest.
+	quietWindow = 20 * time.Second
+	// quietTimeout limits the wait for such a window. The balancer may still have moves to make.
+	quietTimeout = 5 * time.Minute
+)
+
+// awaitQuiet waits for a window in which no range changes its replicas or its leader, and no node logs anything.
+func (c *Cluster) awaitQuiet(ctx context.Context) error {
+	ctx, cancel := c.withTimeout(ctx, quietTimeout)
+	defer cancel()
+	before, err := c.activity(ctx)
+	for changed := []string(nil); err == nil; {
+		if !pause(ctx, nil, quietWindow) {
+			return fmt.Errorf("after %s without clients and faults, these still change: %q",
+				c.stretch(quietTimeout), changed)
+		}
+		var after map[string]uint64
+		after, err = c.activity(context.WithoutCancel(ctx))
+		changed = slices.Sorted(maps.Keys(after))
+		changed = slices.DeleteFunc(changed, func(k string) bool { return after[k] == before[k] })
+		if before = after; len(changed) == 0 {
+			break
+		}
+	}
+	return err
+}
+
+// activity returns counters that stand still while the cluster is at rest.
+func (c *Cluster) activity(ctx context.Context) (map[string]uint64, error) {
+	st, err := c.status(ctx, 0)
+	counters := make(map[string]uint64)
+	for _, r := range st.GetRanges() {
+		counters[fmt.Sprint("generation of r", r.Descriptor_.GetRangeId())] = r.Descriptor_.GetGeneration()
+		counters[fmt.Sprint("term of r", r.Descriptor_.GetRangeId())] = r.Term
+	}
+	for name, count := range c.steps {
+		if !strings.HasPrefix(name, "file ") {
+			counters["log message "+name] = uint64(count)
+		}
+	}
+	return counters, err
+}
+
+// stopAll stops all nodes gracefully. In virtual time, that shows whether they leak goroutines.
+func (c *Cluster) stopAll() (err error) {
+	for _, n := range c.allNodes() {
+		err = errors.Join(err, n.stop())
+	}
+	return err
+}

@@ -1,0 +1,216 @@
+package virtual
+
+import (
+	"time"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+)
+
+// firstDescriptor is the number of the first simulated descriptor. Lower numbers, except those of the standard streams,
+// are real files. Numbers are unique among all processes, and are not used again.
+const firstDescriptor = 1000
+
+// stream is an open file, a socket, or the end of a pipe.
+type stream interface {
+	read(p []byte) (int, unix.Errno)
+	write(p []byte) (int, unix.Errno)
+	close()
+}
+
+// descriptor is the reference of a process to a stream.
+type descriptor struct {
+	stream
+	references *int // number of descriptors of the stream
+	owner      *process
+
+	// The state of Go's poller.
+	evicted         bool
+	readBy, writeBy time.Time
+}
+
+func descriptorCalls() map[uintptr]systemCall {
+	second := [2]uint8{2}
+	return map[uintptr]systemCall{
+		unix.SYS_READ:            {second, onDescriptor(sysRead)},
+		unix.SYS_WRITE:           {second, onDescriptor(sysWrite)},
+		unix.SYS_WRITEV:          {second, onDescriptor(sysWritev)},
+		unix.SYS_CLOSE:           {do: onDescriptor(sysClose)},
+		unix.SYS_FCNTL:           {do: returns(0)}, // sets flags that make no difference here
+		unix.SYS_IOCTL:           {do: returns(unix.ENOTTY)},
+		unix.SYS_COPY_FILE_RANGE: {do: returns(unix.ENOSYS)},
+		unix.SYS_SENDFILE:        {do: returns(unix.ENOSYS)},
+		unix.SYS_SPLICE:          {do: returns(unix.EINVAL)},
+	}
+}
+
+// open returns the number of a new descriptor for a new stream.
+func (k *kernel) open(p *process, s stream) int {
+	k.descriptors = append(k.descriptors, (&descriptor{stream: s, references: new(int)}).shareWith(p))
+	return firstDescriptor + len(k.descriptors) - 1
+}
+
+func (d *descriptor) shareWith(p *process) *descriptor {
+	*d.references++
+	return &descriptor{stream: d.stream, references: d.references, owner: p}
+}
+
+func (d *descriptor) release() {
+	if *d.references--; *d.references == 0 {
+		d.close()
+	}
+}
+
+// descriptor returns a descriptor of a process. The error is realKernel for a real file.
+func (k *kernel) descriptor(p *process, fd int) (*descriptor, unix.Errno) {
+	switch i := fd - firstDescriptor; {
+	case fd >= 0 && fd < len(p.stdio) && p.stdio[fd] != nil:
+		return p.stdio[fd], 0
+	case i < 0:
+		return nil, realKernel
+	case i < len(k.descriptors) && k.descriptors[i] != nil:
+		return k.descriptors[i], 0
+	}
+	return nil, unix.EBADF
+}
+
+// onDescriptor implements a system call whose first argument is a descriptor.
+func onDescriptor(do func(*kernel, call, *descriptor) (int, unix.Errno)) func(*kernel, call) (int, unix.Errno) {
+	return func(k *kernel, c call) (int, unix.Errno) {
+		d, err := k.descriptor(c.self, c.int(0))
+		if err != 0 {
+			return 0, err
+		}
+		return do(k, c, d)
+	}
+}
+
+// on implements a system call whose first argument is the descriptor of one kind of stream.
+func on[S stream](do func(S, call) (int, unix.Errno)) func(*kernel, call) (int, unix.Errno) {
+	return onDescriptor(func(_ *kernel, c call, d *descriptor) (int, unix.Errno) {
+		s, ok := d.stream.(S)
+		if !ok {
+			return 0, unix.EINVAL
+		}
+		return do(s, c)
+	})
+}
+
+func sysRead(_ *kernel, c call, d *descriptor) (int, unix.Errno) {
+	for {
+		n, err := d.read(c.buffer())
+		if err != unix.EAGAIN || c.int(0) >= firstDescriptor {
+			return n, err
+		}
+		<-d.stream.(*socket).readable.next() // the standard input blocks
+	}
+}
+
+func sysWrite(k *kernel, c call, d *descriptor) (int, unix.Errno) {
+	if c.int(0) < firstDescriptor {
+		k.output(c.self, c.buffer())
+	}
+	return d.write(c.buffer())
+}
+
+func sysWritev(_ *kernel, c call, d *descriptor) (int, unix.Errno) {
+	var joined []byte
+	for _, v := range unsafe.Slice((*unix.Iovec)(c.p), c.args[2]) {
+		joined = append(joined, unsafe.Slice(v.Base, v.Len)...)
+	}
+	return d.write(joined)
+}
+
+func sysClose(k *kernel, c call, d *descriptor) (int, unix.Errno) {
+	if c.int(0) >= firstDescriptor {
+		k.descriptors[c.int(0)-firstDescriptor] = nil
+		d.release()
+	}
+	return 0, 0
+}
+
+// Results of Poll, as in Go's package internal/poll.
+const (
+	pollOK = iota
+	pollClosing
+	pollTimeout
+	pollUnsupported
+)
+
+// Poll replaces Go's network poller. The operations are to open, to evict before a close, to set a deadline in timeout
+// nanoseconds, to prepare a system call, and to wait after EAGAIN. mode is 'r', 'w', or their sum. A wait may end
+// early.
+func (k *kernel) Poll(op byte, fd uintptr, mode int, timeout int64) int {
+	d, err := k.descriptor(k.current(), int(fd))
+	if err != 0 {
+		return pollUnsupported
+	}
+	s, ok := d.stream.(*socket)
+	if !ok {
+		return pollUnsupported
+	}
+	switch op {
+	case 'e':
+		d.evicted = true
+		s.wake()
+	case 'd':
+		d.setDeadline(s, mode, timeout)
+	case 'p':
+		return d.pollResult(mode)
+	case 'w':
+		if d.pollResult(mode) == pollOK {
+			d.wait(s, mode)
+		}
+		return d.pollResult(mode)
+	}
+	return pollOK
+}
+
+func (d *descriptor) setDeadline(s *socket, mode int, timeout int64) {
+	var at time.Time
+	if timeout != 0 {
+		at = time.Now().Add(time.Duration(timeout))
+	}
+	if mode != 'w' {
+		d.readBy = at
+		s.readable.fire()
+	}
+	if mode != 'r' {
+		d.writeBy = at
+		s.writable.fire()
+	}
+}
+
+func (d *descriptor) deadline(mode int) time.Time {
+	if mode == 'r' {
+		return d.readBy
+	}
+	return d.writeBy
+}
+
+func (d *descriptor) pollResult(mode int) int {
+	switch at := d.deadline(mode); {
+	case d.evicted:
+		return pollClosing
+	case !at.IsZero() && !time.Now().Before(at):
+		return pollTimeout
+	}
+	return pollOK
+}
+
+func (d *descriptor) wait(s *socket, mode int) {
+	e := &s.writable
+	if mode == 'r' {
+		e = &s.readable
+	}
+	if d.deadline(mode).IsZero() {
+		<-e.next()
+		return
+	}
+	late := time.NewTimer(time.Until(d.deadline(mode)))
+	defer late.Stop()
+	select {
+	case <-e.next():
+	case <-late.C:
+	}
+}

@@ -1,0 +1,146 @@
+package virtual
+
+import (
+	"math/rand/v2"
+	"slices"
+	"time"
+)
+
+// A change of a file is visible at once, and records how to undo it until it is durable. A loss of power undoes some of
+// those records. The guarantees are those that common file systems of Linux share:
+//
+//   - A sync of a file makes its content durable, but not its name. Before that, any suffix of the writes can be lost,
+//     the last write can be torn, and any page that was overwritten can have its old content.
+//   - Changes of directories become durable in order. A sync of a directory makes those up to its last change durable.
+
+// disk contains the changes of one machine that are not durable yet.
+type disk struct {
+	dirty   []*inode // files with unsynced writes
+	journal []*directoryChange
+
+	stalled, full bool
+	continued     event // the stall has ended
+}
+
+// overwrite records how to undo a write or a truncation.
+type overwrite struct {
+	number uint64 // of the write, within its file
+	size   int    // previous size of the file
+	offset int
+	old    []byte // previous content at the offset
+}
+
+// directoryChange is an atomic change of one or two entries.
+type directoryChange struct{ previous []place }
+
+const sectorBytes, pageBytes = 512, 4096
+
+// record notes that the bytes in [from, to) of a file are about to change, or to be cut off. A nil disk is that of the
+// caller of Run, on which all changes are durable at once.
+func (d *disk) record(n *inode, from, to int) {
+	if d == nil {
+		return
+	}
+	if !slices.Contains(d.dirty, n) {
+		d.dirty = append(d.dirty, n)
+	}
+	from, to = min(from, len(n.data)), min(to, len(n.data))
+	n.writes++
+	n.unsynced = append(n.unsynced, overwrite{n.writes, len(n.data), from, slices.Clone(n.data[from:to])})
+}
+
+// link sets directory entries atomically. A place without an inode removes its entry.
+func (d *disk) link(entries ...place) {
+	change := &directoryChange{}
+	for _, e := range entries {
+		change.previous = append(change.previous, place{e.dir, e.name, e.dir.entries[e.name]})
+		e.set()
+	}
+	if d != nil {
+		d.journal = append(d.journal, change)
+	}
+}
+
+// sync takes up to longest, and makes the changes of a file or a directory durable that were made before the call.
+func (d *disk) sync(n *inode, longest time.Duration) {
+	if d == nil {
+		return
+	}
+	var last *directoryChange
+	for _, c := range d.journal {
+		if slices.ContainsFunc(c.previous, func(e place) bool { return e.dir == n }) {
+			last = c
+		}
+	}
+	writes := n.writes
+	time.Sleep(1 + rand.N(longest))
+	for d.stalled {
+		<-d.continued.next()
+	}
+	d.journal = d.journal[slices.Index(d.journal, last)+1:]
+	n.unsynced = slices.DeleteFunc(n.unsynced, func(w overwrite) bool { return w.number <= writes })
+	if len(n.unsynced) == 0 {
+		d.dirty = slices.DeleteFunc(d.dirty, func(other *inode) bool { return other == n })
+	}
+}
+
+// writeBack makes all changes durable.
+func (d *disk) writeBack() {
+	for _, n := range d.dirty {
+		n.unsynced = nil
+	}
+	d.dirty, d.journal = nil, nil
+}
+
+// loseUnsynced undoes changes that are not durable: all of them, or a random part.
+func (d *disk) loseUnsynced() {
+	all := rand.IntN(2) == 0
+	survivors := func(changes int) int {
+		if all {
+			return 0
+		}
+		return rand.IntN(changes + 1)
+	}
+	for _, n := range d.dirty {
+		n.keepWrites(survivors(len(n.unsynced)))
+	}
+	for _, c := range slices.Backward(d.journal[survivors(len(d.journal)):]) {
+		for _, e := range slices.Backward(c.previous) {
+			e.set()
+		}
+	}
+	d.writeBack()
+}
+
+// keepWrites undoes all but the first count unsynced writes of a file. It may damage those, too.
+func (n *inode) keepWrites(count int) {
+	n.data = undo(n.data, n.unsynced[count:])
+	if count == 0 {
+		return
+	}
+	if before := n.unsynced[count-1].size; before < len(n.data) {
+		n.data = n.data[:min(len(n.data), before+rand.IntN(len(n.data)-before+sectorBytes)/sectorBytes*sectorBytes)]
+	}
+	synced := undo(slices.Clone(n.data), n.unsynced[:count])
+	for at := 0; at < min(len(synced), len(n.data)); at += pageBytes {
+		if rand.IntN(4) == 0 {
+			copy(n.data[at:], synced[at:min(len(synced), at+pageBytes)])
+		}
+	}
+}
+
+func undo(data []byte, writes []overwrite) []byte {
+	for _, w := range slices.Backward(writes) {
+		data = resize(data, w.size)
+		copy(data[w.offset:], w.old)
+	}
+	return data
+}
+
+// resize cuts data off, or extends it with zeros.
+func resize(data []byte, size int) []byte {
+	if size <= len(data) {
+		return data[:size]
+	}
+	return append(data, make([]byte, size-len(data))...)
+}

@@ -1,0 +1,160 @@
+package virtual
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"net/netip"
+	"slices"
+	"time"
+	"unsafe"
+
+	"github.com/cespare/xxhash/v2"
+	"golang.org/x/sys/unix"
+)
+
+// kernel answers the system calls of all machines. Its exported methods implement syscall.Sim of the overlay.
+type kernel struct {
+	calls       [512]systemCall
+	timing      timing
+	machines    []*Machine
+	processes   []*process    // by id
+	descriptors []*descriptor // by number, from firstDescriptor; nil after the close
+	root, hosts *inode
+	inodes      uint64 // last inode number
+	hash        *xxhash.Digest
+	log         io.Writer
+	observers   []func(Event) bool
+	leaks       []string
+	resting     chan func() // the work of atRest
+}
+
+// systemCall is the implementation of a system call.
+type systemCall struct {
+	pointers [2]uint8 // positions of the arguments that are passed as call.p and call.q, counted from 1
+	do       func(*kernel, call) (int, unix.Errno)
+}
+
+// call contains the arguments of a system call.
+type call struct {
+	self *process
+	args [6]uintptr
+	p, q unsafe.Pointer // they may point into a stack, so they must not be stored
+}
+
+func (c call) int(i int) int { return int(int32(c.args[i])) }
+
+// buffer returns the buffer of a call such as read, whose third argument is its length.
+func (c call) buffer() []byte { return unsafe.Slice((*byte)(c.p), c.args[2]) }
+
+// realKernel is returned instead of an error to pass a call on to the real kernel.
+const realKernel = unix.Errno(1 << 20)
+
+func newKernel(log io.Writer) *kernel {
+	k := &kernel{hash: xxhash.New(), log: log}
+	all := []map[uintptr]systemCall{descriptorCalls(), fileCalls(), pathCalls(), socketCalls(), processCalls()}
+	for _, calls := range all {
+		for trap, c := range calls {
+			k.calls[trap] = c
+		}
+	}
+	return k
+}
+
+// boot creates the files that programs expect, and the first two processes: that of the kernel, and that of the caller.
+func (k *kernel) boot() {
+	k.timing, k.resting = drawTiming(), make(chan func())
+	k.root = k.newInode(unix.S_IFDIR | 0o755)
+	k.root.parent = k.root
+	k.install("/tmp", unix.S_IFDIR|0o777, "")
+	k.install("/dev/null", unix.S_IFCHR|0o666, "")
+	k.hosts = k.install("/etc/hosts", unix.S_IFREG|0o644, "127.0.0.1 localhost\n")
+	for name := range patched.programs {
+		k.install(BinDir+"/"+name, unix.S_IFREG|0o755, name)
+	}
+	home := k.addMachine("home", netip.AddrFrom4([4]byte{10, 0, 255, 1}))
+	patched.enter(&k.newProcess(home).schedule)
+	go func() {
+		for f := range k.resting {
+			patched.wait()
+			f()
+		}
+	}()
+	first := k.newProcess(home)
+	first.env = []string{"PATH=" + BinDir, "HOME=/tmp", "USER=operator"}
+	first.disturb(k.timing)
+	patched.enter(&first.schedule)
+}
+
+// atRest calls f when all other goroutines are blocked. None of them then holds the lock of a package variable.
+func (k *kernel) atRest(f func()) {
+	done := make(chan struct{})
+	k.resting <- func() {
+		f()
+		close(done)
+	}
+	<-done
+}
+
+// afterFunc is time.AfterFunc for work of the kernel, which continues when the calling process is paused or killed.
+func (k *kernel) afterFunc(d time.Duration, f func()) *time.Timer {
+	defer patched.enter(patched.current())
+	patched.enter(&k.processes[kernelID].schedule)
+	return time.AfterFunc(d, f)
+}
+
+func (k *kernel) current() *process { return k.processes[patched.current().ID] }
+
+// Syscall executes a system call. It returns false if the real kernel must do so.
+func (k *kernel) Syscall(trap uintptr, args [6]uintptr, p, q unsafe.Pointer) (uintptr, unix.Errno, bool) {
+	if k.calls[trap].do == nil {
+		panic(fmt.Sprintf("system call %d is not simulated: add it to package virtual", trap))
+	}
+	result, err := k.calls[trap].do(k, call{k.current(), args, p, q})
+	return uintptr(result), err, err != realKernel
+}
+
+// returns implements a system call that has no effect.
+func returns(err unix.Errno) func(*kernel, call) (int, unix.Errno) {
+	return func(*kernel, call) (int, unix.Errno) { return 0, err }
+}
+
+// output adds what a process has written to its standard output or error to the merged log.
+func (k *kernel) output(p *process, text []byte) {
+	p.partialLine = append(p.partialLine, text...)
+	for {
+		line, rest, complete := bytes.Cut(p.partialLine, []byte("\n"))
+		if !complete {
+			return
+		}
+		p.partialLine = rest
+		k.logLine(p, string(line))
+		k.notify(Event{Machine: p.machine, Output: string(line)})
+	}
+}
+
+func (k *kernel) logLine(p *process, line string) {
+	prefix := time.Now().UTC().Format("15:04:05.000 ") + p.machine.Name + " " + p.name + ": "
+	_, _ = io.WriteString(k.log, prefix+line+"\n") // the log only explains a result
+}
+
+func (k *kernel) notify(e Event) {
+	k.observers = slices.DeleteFunc(k.observers, func(f func(Event) bool) bool { return !f(e) })
+}
+
+// event wakes all goroutines that wait for it. The zero value is ready for use.
+type event struct{ c chan struct{} }
+
+func (e *event) next() <-chan struct{} {
+	if e.c == nil {
+		e.c = make(chan struct{})
+	}
+	return e.c
+}
+
+func (e *event) fire() {
+	if e.c != nil {
+		close(e.c)
+		e.c = nil
+	}
+}

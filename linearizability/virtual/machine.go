@@ -1,0 +1,91 @@
+package virtual
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// machineVariable is the environment variable that selects the machine of a new process.
+const machineVariable = "VIRTUAL_MACHINE"
+
+// Machine is a host with processes, a disk and an address. All machines see the same files, but each has its own
+// unsynced writes.
+type Machine struct {
+	Name string
+	IP   netip.Addr
+
+	k      *kernel
+	cpus   int
+	booted time.Time
+	off    bool // it has lost its power, and no process was started since
+	disk   disk
+	links  map[*Machine]*Link
+	bound  []*socket // sockets with a port of their choice
+	port   uint16    // last ephemeral port
+}
+
+func (k *kernel) addMachine(name string, ip netip.Addr) *Machine {
+	m := &Machine{Name: name, IP: ip, k: k, cpus: oneOf(1, 2, 4), links: make(map[*Machine]*Link)}
+	m.booted = time.Now().Add(-rand.N(1000 * time.Hour))
+	k.machines = append(k.machines, m)
+	k.hosts.data = fmt.Appendf(k.hosts.data, "%s %s\n", ip, name)
+	return m
+}
+
+// Env returns the entry of an environment that starts a process on this machine, instead of on that of its parent.
+func (m *Machine) Env() string { return machineVariable + "=" + m.Name }
+
+// LosePower kills all processes of the machine, and loses some of its unsynced writes. Peers are not told that its
+// connections have ended. The machine drops all packets until a process is started on it.
+func (m *Machine) LosePower() {
+	m.k.atRest(func() {
+		m.off = true
+		for _, p := range m.k.processes {
+			if p.machine == m {
+				m.k.end(p, killedBy(unix.SIGKILL))
+			}
+		}
+		m.disk.loseUnsynced()
+	})
+}
+
+// Starve makes the goroutines of the machine's running processes sleep often, each time for up to longest, as on an
+// overloaded machine. A duration of 0 ends that.
+func (m *Machine) Starve(longest time.Duration) {
+	const starvedStall = 20
+	for _, p := range m.k.processes {
+		if p.machine != m {
+			continue
+		}
+		if p.disturb(m.k.timing); longest > 0 {
+			p.Stall, p.StallNanos = starvedStall, int64(longest)
+		}
+	}
+}
+
+// StallDisk blocks all syncs of the machine, or lets them continue.
+func (m *Machine) StallDisk(stalled bool) {
+	m.disk.stalled = stalled
+	m.disk.continued.fire()
+}
+
+// FillDisk makes all writes that extend a file fail with ENOSPC, or ends that.
+func (m *Machine) FillDisk(full bool) { m.disk.full = full }
+
+// ResetConnections breaks all TCP connections of the machine, as a firewall does that has lost its state. The peers
+// learn of it with their next segment.
+func (m *Machine) ResetConnections() {
+	for _, d := range m.k.descriptors {
+		if d == nil || d.owner.machine != m {
+			continue
+		}
+		if s, ok := d.stream.(*socket); ok && s.connected && s.family == unix.AF_INET && s.err == 0 {
+			s.fail(unix.ECONNRESET)
+			m.k.afterFunc(keepAliveTimeout, func() { s.send(segment{kind: rst}) })
+		}
+	}
+}

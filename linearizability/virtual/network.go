@@ -1,0 +1,191 @@
+package virtual
+
+import (
+	"cmp"
+	"encoding/binary"
+	"math/rand/v2"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// Link is one direction of the network between two machines. Its fields may be changed at any time. The zero value is
+// a healthy link within a data center.
+type Link struct {
+	Cut            bool          // all packets are dropped silently
+	Delay, Jitter  time.Duration // a packet takes Delay, plus up to Jitter
+	Loss           int64         // percentage of lost packets
+	BytesPerSecond int64         // 0 means no limit
+
+	busyUntil time.Time // time at which the backlog is sent
+}
+
+// LinkTo returns the link from m to another machine.
+func (m *Machine) LinkTo(other *Machine) *Link {
+	if m.links[other] == nil {
+		m.links[other] = &Link{}
+	}
+	return m.links[other]
+}
+
+// The timers of TCP, with the defaults of Linux (RFC 6298, tcp(7)).
+const (
+	minDelay          = 50 * time.Microsecond
+	minRetransmission = 200 * time.Millisecond
+	synRetransmission = time.Second
+	maxRetransmission = 2 * time.Minute
+	giveUpTimeout     = 15 * time.Minute
+	// keepAliveTimeout is the time after which an idle connection learns that its peer's machine was restarted.
+	keepAliveTimeout = 30 * time.Second
+)
+
+type segmentKind byte
+
+const (
+	data segmentKind = iota
+	syn
+	synAck
+	fin
+	rst
+)
+
+// segment is the data of one write, or a change of a connection's state.
+type segment struct {
+	kind    segmentKind
+	payload []byte
+	arrives time.Time
+}
+
+// sender delivers the segments of a socket in order. While a link is cut, it retransmits with an exponential backoff,
+// so a connection does not continue at the moment at which its link is mended.
+type sender struct {
+	target      *Machine // nil at the accepting end, which has a peer from the start
+	queue       []segment
+	queuedBytes int
+	timer       *time.Timer
+	userTimeout time.Duration // TCP_USER_TIMEOUT
+
+	unacknowledged bool          // a segment has arrived, but its acknowledgement was dropped
+	blockedSince   time.Time     // of the first segment
+	backoff        time.Duration // 0 unless the first segment is blocked
+}
+
+func (s *socket) destination() *Machine {
+	if s.peer != nil {
+		return s.peer.machine
+	}
+	return s.target
+}
+
+func (s *socket) send(seg segment) {
+	k, now := s.machine.k, time.Now()
+	if s.family == unix.AF_UNIX {
+		s.peer.receive(seg)
+		return
+	}
+	var header [10]byte
+	binary.BigEndian.PutUint64(header[:], uint64(now.UnixNano()))
+	binary.BigEndian.PutUint16(header[8:], s.local.Port())
+	_, _ = k.hash.Write(header[:]) // never fails
+	_, _ = k.hash.Write(seg.payload)
+
+	l := s.machine.LinkTo(s.destination())
+	if l.BytesPerSecond > 0 {
+		if l.busyUntil.Before(now) {
+			l.busyUntil = now
+		}
+		l.busyUntil = l.busyUntil.Add(time.Duration(int64(len(seg.payload)) * int64(time.Second) / l.BytesPerSecond))
+		now = l.busyUntil
+	}
+	delay := minDelay + l.Delay + rand.N(l.Jitter+k.timing.jitter)
+	for again := minRetransmission; l.Loss > 0 && again < maxRetransmission && rand.Int64N(100) < l.Loss; again *= 2 {
+		delay += again
+	}
+	seg.arrives = now.Add(delay)
+	s.queue, s.queuedBytes = append(s.queue, seg), s.queuedBytes+len(seg.payload)
+	if s.timer == nil {
+		s.timer = k.afterFunc(time.Until(seg.arrives), s.deliver)
+	} else if len(s.queue) == 1 {
+		s.timer.Reset(time.Until(seg.arrives))
+	}
+}
+
+// deliver passes the segments that are due to the peer, unless the network drops them.
+func (s *socket) deliver() {
+	for len(s.queue) > 0 {
+		seg, from, to := s.queue[0], s.machine, s.destination()
+		if wait := time.Until(seg.arrives); wait > 0 {
+			s.timer.Reset(wait)
+			return
+		}
+		ackDropped := to.LinkTo(from).Cut
+		if from.LinkTo(to).Cut || from.off || to.off || ackDropped && (s.unacknowledged || seg.kind == syn) {
+			s.retransmit(seg)
+			return
+		}
+		s.unacknowledged, s.backoff = ackDropped, 0
+		s.queue, s.queuedBytes = s.queue[1:], s.queuedBytes-len(seg.payload)
+		if seg.kind == syn {
+			s.handshake()
+		} else {
+			s.peer.receive(seg)
+		}
+	}
+}
+
+func (s *socket) retransmit(seg segment) {
+	switch {
+	case s.backoff > 0:
+		s.backoff = min(2*s.backoff, maxRetransmission)
+	case seg.kind == syn:
+		s.backoff, s.blockedSince = synRetransmission, time.Now()
+	default:
+		s.backoff, s.blockedSince = minRetransmission+2*s.machine.LinkTo(s.destination()).Delay, time.Now()
+	}
+	left := cmp.Or(s.userTimeout, giveUpTimeout) - time.Since(s.blockedSince)
+	if left <= 0 {
+		s.fail(unix.ETIMEDOUT)
+		return
+	}
+	s.timer.Reset(min(s.backoff, left))
+}
+
+// handshake answers a request for a connection.
+func (s *socket) handshake() {
+	peer := s.newPeer(s.target)
+	if l := s.target.boundTo(s.remote, unix.SOCK_STREAM); l != nil && l.listening {
+		l.enqueue(peer)
+		peer.send(segment{kind: synAck})
+		return
+	}
+	peer.closed = true
+	peer.send(segment{kind: rst})
+}
+
+func (s *socket) receive(seg segment) {
+	switch {
+	case seg.kind == rst && s.connected:
+		s.fail(unix.ECONNRESET)
+	case seg.kind == rst:
+		s.fail(unix.ECONNREFUSED)
+	case s.closed || s.err != 0:
+		if s.peer.writable.fire(); seg.kind != fin {
+			s.send(segment{kind: rst})
+		}
+	case seg.kind == synAck:
+		s.connected = true
+		s.writable.fire()
+	default:
+		s.received.Write(seg.payload)
+		s.finished = seg.kind == fin
+		s.readable.fire()
+	}
+}
+
+func (s *socket) fail(err unix.Errno) {
+	s.err = cmp.Or(s.err, err)
+	s.dropQueue()
+	s.wake()
+}
+
+func (s *socket) dropQueue() { s.queue, s.queuedBytes = nil, 0 }

@@ -1,0 +1,322 @@
+package virtual
+
+import (
+	"fmt"
+	"os"
+	"runtime"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// schedule is what the runtime knows about a process.
+type schedule struct {
+	ID, CPUs int
+	Frozen   bool // its goroutines do not run
+	// Before one of Yield locks, sends and selects, a goroutine lets others run. Before one of Stall, it sleeps for up
+	// to StallNanos. 0 means never.
+	Yield, Stall uint32
+	StallNanos   int64
+}
+
+// The first two processes. That of the kernel delivers segments, and ends other processes.
+const (
+	kernelID = iota
+	callerID
+)
+
+// process is a running program, or one that has ended.
+type process struct {
+	schedule
+	machine    *Machine
+	name, path string // of the program
+	args, env  []string
+	dir        string
+	stdio      [3]*descriptor
+	logger     any // the default of package slog
+
+	handlers    []handler
+	terminated  bool       // it has received SIGTERM
+	dependents  []*process // children that are killed when it ends
+	successor   *process   // the program that it has executed in its place
+	partialLine []byte     // output without a line break yet
+
+	ended  chan struct{}
+	status unix.WaitStatus
+}
+
+// handler is a channel of signal.Notify.
+type handler struct {
+	c       chan<- os.Signal
+	signals []os.Signal // empty means all
+}
+
+func processCalls() map[uintptr]systemCall {
+	return map[uintptr]systemCall{
+		unix.SYS_KILL:          {do: sysKill},
+		unix.SYS_WAIT4:         {[2]uint8{2}, sysWait4},
+		unix.SYS_WAITID:        {do: returns(unix.ENOSYS)},
+		unix.SYS_PIDFD_OPEN:    {do: returns(unix.ENOSYS)},
+		unix.SYS_GETRUSAGE:     {do: returns(0)}, // computing takes no time
+		unix.SYS_UNAME:         {[2]uint8{1}, sysUname},
+		unix.SYS_CLOCK_GETTIME: {[2]uint8{2}, sysClockGettime},
+	}
+}
+
+func (k *kernel) newProcess(m *Machine) *process {
+	p := &process{machine: m, dir: "/", ended: make(chan struct{})}
+	p.ID, p.CPUs = len(k.processes), m.cpus
+	k.processes = append(k.processes, p)
+	return p
+}
+
+func (p *process) disturb(t timing) {
+	p.Yield, p.Stall, p.StallNanos = t.yield, t.stall, int64(t.stallFor)
+}
+
+func (p *process) hasEnded() bool {
+	select {
+	case <-p.ended:
+		return true
+	default:
+		return false
+	}
+}
+
+// Spawn starts a process. The content of the file at path is the name of its program.
+func (k *kernel) Spawn(path string, args []string, attr *syscall.ProcAttr) (pid int, err error) {
+	parent := k.current()
+	var stdio [3]*descriptor
+	for i := range stdio {
+		var errno unix.Errno
+		if stdio[i], errno = k.descriptor(parent, int(attr.Files[i])); errno != 0 {
+			return 0, fmt.Errorf("standard stream %d is not a simulated file", i)
+		}
+	}
+	p, err := k.start(parent, path, args, attr.Env, stdio)
+	if err != nil {
+		return 0, err
+	}
+	if attr.Dir != "" {
+		p.dir = attr.Dir
+	}
+	if attr.Sys != nil && attr.Sys.Pdeathsig != 0 {
+		parent.dependents = append(parent.dependents, p)
+	}
+	return p.ID, nil
+}
+
+// Exec replaces the calling process. It returns only an error.
+func (k *kernel) Exec(path string, args, env []string) error {
+	p := k.current()
+	var err error
+	k.atRest(func() {
+		if p.hasEnded() {
+			return
+		}
+		if p.successor, err = k.start(p, path, args, env, p.stdio); err == nil {
+			k.end(p, 0)
+		}
+	})
+	return err
+}
+
+func (k *kernel) start(parent *process, path string, args, env []string, stdio [3]*descriptor) (*process, error) {
+	at, errno := k.resolve(parent, unix.AT_FDCWD, path, true)
+	if errno != 0 || at.inode == nil {
+		return nil, unix.ENOENT
+	}
+	main := patched.programs[string(at.inode.data)]
+	if main == nil {
+		return nil, unix.ENOEXEC
+	}
+	m := parent.machine
+	for _, other := range k.machines {
+		if slices.Contains(env, other.Env()) {
+			m = other
+		}
+	}
+	if m.off {
+		m.off, m.booted = false, time.Now()
+	}
+	p := k.newProcess(m)
+	p.name, p.path, p.args, p.env, p.dir = string(at.inode.data), path, args, env, parent.dir
+	p.disturb(k.timing)
+	for i, d := range stdio {
+		p.stdio[i] = d.shareWith(p)
+	}
+	k.logLine(p, "$ "+strings.Join(args, " "))
+	defer patched.enter(patched.current())
+	patched.enter(&p.schedule)
+	go func() {
+		main()
+		k.Exit(0)
+	}()
+	return p, nil
+}
+
+// leakTimeout is the time that goroutines have to end after a graceful stop.
+const leakTimeout = 2 * time.Second
+
+// Exit ends the calling process. It does not return.
+func (k *kernel) Exit(code int) {
+	p := k.current()
+	if p.ID == callerID {
+		panic("the caller of Run must return instead of calling os.Exit")
+	}
+	if code == 0 && p.terminated {
+		for end := time.Now().Add(leakTimeout); patched.goroutines(&p.schedule) > 1; time.Sleep(leakTimeout / 100) {
+			if time.Now().After(end) {
+				k.leaks = append(k.leaks, p.machine.Name+" "+p.name+":\n"+strings.Join(p.stacks()[1:], "\n\n"))
+				break
+			}
+		}
+	}
+	k.atRest(func() { k.end(p, unix.WaitStatus(code<<8)) })
+}
+
+func killedBy(s unix.Signal) unix.WaitStatus { return unix.WaitStatus(s) }
+
+// end stops the goroutines of a process forever, and closes its descriptors. No deferred function runs. It must be
+// called at rest.
+func (k *kernel) end(p *process, status unix.WaitStatus) {
+	if p.hasEnded() {
+		return
+	}
+	p.Frozen, p.status = true, status
+	close(p.ended)
+	switch {
+	case p.machine.off:
+		k.logLine(p, "loss of power")
+	case status.Signaled():
+		k.logLine(p, "signal: "+status.Signal().String())
+	case p.successor == nil:
+		k.logLine(p, fmt.Sprint("exit ", status.ExitStatus()))
+	}
+	for i, d := range k.descriptors {
+		if d != nil && d.owner == p {
+			k.descriptors[i] = nil
+			d.release()
+		}
+	}
+	for _, d := range p.stdio {
+		d.release()
+	}
+	for _, child := range p.dependents {
+		k.end(child, killedBy(unix.SIGKILL))
+	}
+}
+
+// stacks returns the stacks of the goroutines of a process. The caller's comes first.
+func (p *process) stacks() []string {
+	all := make([]byte, 64<<20)
+	all = all[:runtime.Stack(all, true)]
+	mark := fmt.Sprint(", process ", p.ID, "]")
+	stacks := strings.Split(string(all), "\n\n")
+	return slices.DeleteFunc(stacks, func(s string) bool { return !strings.Contains(s, mark) })
+}
+
+// find returns the process with an id, or the process that has replaced it; nil if there is none.
+func (k *kernel) find(pid int) *process {
+	if pid <= callerID || pid >= len(k.processes) {
+		return nil
+	}
+	p := k.processes[pid]
+	for p.successor != nil {
+		p = p.successor
+	}
+	return p
+}
+
+func sysKill(k *kernel, c call) (int, unix.Errno) {
+	pid, signal := max(c.int(0), -c.int(0)), unix.Signal(c.int(1))
+	if k.find(pid) == nil {
+		return 0, unix.ESRCH
+	}
+	k.atRest(func() {
+		if p := k.find(pid); !p.hasEnded() {
+			k.signal(p, signal)
+		}
+	})
+	return 0, 0
+}
+
+func (k *kernel) signal(p *process, s unix.Signal) {
+	if s == 0 {
+		return
+	}
+	if s == unix.SIGSTOP || s == unix.SIGCONT {
+		k.logLine(p, "signal: "+s.String())
+		p.Frozen = s == unix.SIGSTOP
+		patched.thaw()
+		return
+	}
+	handled := false
+	for _, h := range p.handlers {
+		if s != unix.SIGKILL && (len(h.signals) == 0 || slices.Contains(h.signals, os.Signal(s))) {
+			handled = true
+			select {
+			case h.c <- s:
+			default:
+			}
+		}
+	}
+	switch {
+	case handled:
+		k.logLine(p, "handles signal: "+s.String())
+		p.terminated = p.terminated || s == unix.SIGTERM
+	case s == unix.SIGQUIT:
+		stacks := []byte("SIGQUIT: quit\n" + strings.Join(p.stacks(), "\n\n") + "\n")
+		_, _ = p.stdio[2].write(stacks) // as in a real process, nobody may be reading
+		k.end(p, killedBy(s))
+	default:
+		k.end(p, killedBy(s))
+	}
+}
+
+func sysWait4(k *kernel, c call) (int, unix.Errno) {
+	if k.find(c.int(0)) == nil {
+		return 0, unix.ECHILD
+	}
+	for !k.find(c.int(0)).hasEnded() {
+		<-k.find(c.int(0)).ended
+	}
+	*(*unix.WaitStatus)(c.p) = k.find(c.int(0)).status
+	return c.int(0), 0
+}
+
+func sysUname(_ *kernel, c call) (int, unix.Errno) {
+	copy((*unix.Utsname)(c.p).Nodename[:], c.self.machine.Name)
+	return 0, 0
+}
+
+func sysClockGettime(_ *kernel, c call) (int, unix.Errno) {
+	nanos := int64(time.Since(c.self.machine.booted))
+	if c.int(0) == unix.CLOCK_REALTIME {
+		nanos = time.Now().UnixNano()
+	}
+	*(*unix.Timespec)(c.p) = unix.NsecToTimespec(nanos)
+	return 0, 0
+}
+
+// Notify implements signal.Notify, and signal.Stop if signals is nil.
+func (k *kernel) Notify(channel, signals any) {
+	p, c := k.current(), channel.(chan<- os.Signal)
+	if signals == nil {
+		p.handlers = slices.DeleteFunc(p.handlers, func(h handler) bool { return h.c == c })
+		return
+	}
+	p.handlers = append(p.handlers, handler{c, signals.([]os.Signal)})
+}
+
+// Args returns the command line of the calling process.
+func (k *kernel) Args() []string { return k.current().args }
+
+// Environ returns the environment of the calling process.
+func (k *kernel) Environ() []string { return k.current().env }
+
+// Logger returns the place of the calling process's default logger.
+func (k *kernel) Logger() *any { return &k.current().logger }

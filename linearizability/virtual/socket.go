@@ -1,0 +1,292 @@
+package virtual
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"net/netip"
+	"slices"
+	"time"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+)
+
+// socket is a listener, or one end of a TCP connection, a Unix connection or a pipe. It never blocks.
+type socket struct {
+	machine       *Machine
+	family, kind  int
+	local, remote netip.AddrPort
+	path          string // of a Unix socket
+	pipe          bool   // its buffer has no limit, so that the standard streams never block
+
+	listening bool
+	backlog   []*socket
+
+	peer      *socket
+	connected bool
+	received  bytes.Buffer
+	finished  bool       // the peer sends nothing more
+	shut      bool       // this end sends nothing more
+	closed    bool       // by its process
+	err       unix.Errno // why the connection was refused or has broken
+	sender
+
+	readable, writable event
+}
+
+// socketBytes is the amount of sent but unread data at which writes block.
+const socketBytes = 2 << 20
+
+func socketCalls() map[uintptr]systemCall {
+	second := [2]uint8{2}
+	return map[uintptr]systemCall{
+		unix.SYS_SOCKET:      {do: sysSocket},
+		unix.SYS_PIPE2:       {[2]uint8{1}, sysPipe},
+		unix.SYS_BIND:        {second, on((*socket).bind)},
+		unix.SYS_LISTEN:      {do: on((*socket).listen)},
+		unix.SYS_ACCEPT4:     {[2]uint8{2, 3}, on((*socket).accept)},
+		unix.SYS_CONNECT:     {second, on((*socket).connect)},
+		unix.SYS_GETSOCKNAME: {[2]uint8{2, 3}, on((*socket).getsockname)},
+		unix.SYS_GETPEERNAME: {[2]uint8{2, 3}, on((*socket).getpeername)},
+		unix.SYS_GETSOCKOPT:  {[2]uint8{4}, on((*socket).getsockopt)},
+		unix.SYS_SETSOCKOPT:  {[2]uint8{4}, on((*socket).setsockopt)},
+		unix.SYS_RECVFROM:    {second, on((*socket).recvfrom)},
+		unix.SYS_SHUTDOWN:    {do: on((*socket).shutdown)},
+	}
+}
+
+func sysSocket(k *kernel, c call) (int, unix.Errno) {
+	family, kind, protocol := c.int(0), c.int(1)&^(unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC), c.int(2)
+	if family != unix.AF_INET && family != unix.AF_UNIX {
+		return 0, unix.EAFNOSUPPORT
+	}
+	if protocol == unix.IPPROTO_MPTCP {
+		return 0, unix.EPROTONOSUPPORT
+	}
+	return k.open(c.self, &socket{machine: c.self.machine, family: family, kind: kind}), 0
+}
+
+func sysPipe(k *kernel, c call) (int, unix.Errno) {
+	in := &socket{machine: c.self.machine, family: unix.AF_UNIX, pipe: true, connected: true}
+	out := in.newPeer(in.machine)
+	*(*[2]int32)(c.p) = [2]int32{int32(k.open(c.self, in)), int32(k.open(c.self, out))}
+	return 0, 0
+}
+
+// newPeer returns the other end of a connection.
+func (s *socket) newPeer(m *Machine) *socket {
+	s.peer = &socket{machine: m, family: s.family, local: s.remote, remote: s.local, pipe: s.pipe}
+	s.peer.peer, s.peer.connected = s, true
+	return s.peer
+}
+
+func (s *socket) wake() {
+	s.readable.fire()
+	s.writable.fire()
+}
+
+func inetAddress(p unsafe.Pointer) netip.AddrPort {
+	raw := (*unix.RawSockaddrInet4)(p)
+	port := binary.BigEndian.Uint16((*[2]byte)(unsafe.Pointer(&raw.Port))[:])
+	return netip.AddrPortFrom(netip.AddrFrom4(raw.Addr), port)
+}
+
+func unixPath(p unsafe.Pointer) string { return text(unsafe.Pointer(&(*unix.RawSockaddrUnix)(p).Path)) }
+
+// putAddress returns an address from a call such as getsockname.
+func (s *socket) putAddress(c call, at netip.AddrPort) {
+	if s.family == unix.AF_UNIX {
+		raw := (*unix.RawSockaddrUnix)(c.p)
+		raw.Family = unix.AF_UNIX
+		copy(unsafe.Slice((*byte)(unsafe.Pointer(&raw.Path)), len(raw.Path)), s.path)
+		return
+	}
+	raw := (*unix.RawSockaddrInet4)(c.p)
+	raw.Family, raw.Addr = unix.AF_INET, cmp.Or(at.Addr(), netip.IPv4Unspecified()).As4()
+	binary.BigEndian.PutUint16((*[2]byte)(unsafe.Pointer(&raw.Port))[:], at.Port())
+}
+
+func (s *socket) bind(c call) (int, unix.Errno) {
+	m := s.machine
+	if s.family == unix.AF_UNIX {
+		s.path = unixPath(c.p)
+		at, err := m.k.resolve(c.self, unix.AT_FDCWD, s.path, false)
+		if err != 0 || at.inode != nil {
+			return 0, cmp.Or(err, unix.EADDRINUSE)
+		}
+		n := m.k.newInode(unix.S_IFSOCK | 0o755)
+		n.listener = s
+		return m.k.create(c.self, at, n)
+	}
+	at := inetAddress(c.p)
+	switch ip := at.Addr(); {
+	case ip != m.IP && !ip.IsLoopback() && !ip.IsUnspecified():
+		return 0, unix.EADDRNOTAVAIL
+	case at.Port() == 0:
+		at = netip.AddrPortFrom(ip, m.ephemeralPort())
+	case m.boundTo(at, s.kind) != nil:
+		return 0, unix.EADDRINUSE
+	}
+	s.local, m.bound = at, append(m.bound, s)
+	return 0, 0
+}
+
+func (m *Machine) ephemeralPort() uint16 {
+	const first, count = 32768, 28232
+	m.port = (m.port + 1) % count
+	return first + m.port
+}
+
+// boundTo returns the socket that receives packets for an address; nil if there is none.
+func (m *Machine) boundTo(at netip.AddrPort, kind int) *socket {
+	for _, s := range m.bound {
+		ip := s.local.Addr()
+		overlaps := ip == at.Addr() || ip.IsUnspecified() || at.Addr().IsUnspecified()
+		if s.kind == kind && s.local.Port() == at.Port() && overlaps {
+			return s
+		}
+	}
+	return nil
+}
+
+func (s *socket) listen(call) (int, unix.Errno) {
+	s.listening = true
+	return 0, 0
+}
+
+func (s *socket) enqueue(accepted *socket) {
+	s.backlog = append(s.backlog, accepted)
+	s.readable.fire()
+}
+
+func (s *socket) accept(c call) (int, unix.Errno) {
+	if len(s.backlog) == 0 {
+		return 0, unix.EAGAIN
+	}
+	accepted := s.backlog[0]
+	s.backlog = s.backlog[1:]
+	accepted.putAddress(c, accepted.remote)
+	return s.machine.k.open(c.self, accepted), 0
+}
+
+func (s *socket) connect(c call) (int, unix.Errno) {
+	k := s.machine.k
+	if s.kind != unix.SOCK_STREAM {
+		return 0, unix.ENETUNREACH
+	}
+	if s.family == unix.AF_UNIX {
+		at, err := k.resolve(c.self, unix.AT_FDCWD, unixPath(c.p), true)
+		if err != 0 || at.inode == nil {
+			return 0, cmp.Or(err, unix.ENOENT)
+		}
+		l := at.inode.listener
+		if l == nil || !l.listening {
+			return 0, unix.ECONNREFUSED
+		}
+		s.connected, s.target = true, l.machine
+		l.enqueue(s.newPeer(l.machine))
+		return 0, 0
+	}
+	s.remote = inetAddress(c.p)
+	source := s.machine.IP
+	if ip := s.remote.Addr(); ip.IsLoopback() || ip.IsUnspecified() {
+		source, s.target = netip.AddrFrom4([4]byte{127, 0, 0, 1}), s.machine
+	} else if i := slices.IndexFunc(k.machines, func(m *Machine) bool { return m.IP == ip }); i >= 0 {
+		s.target = k.machines[i]
+	} else {
+		return 0, unix.EHOSTUNREACH
+	}
+	s.local = netip.AddrPortFrom(source, s.machine.ephemeralPort())
+	s.send(segment{kind: syn})
+	return 0, unix.EINPROGRESS
+}
+
+func (s *socket) getsockname(c call) (int, unix.Errno) {
+	s.putAddress(c, s.local)
+	return 0, 0
+}
+
+func (s *socket) getpeername(c call) (int, unix.Errno) {
+	if !s.connected {
+		return 0, unix.ENOTCONN
+	}
+	s.putAddress(c, s.remote)
+	return 0, 0
+}
+
+func (s *socket) getsockopt(c call) (int, unix.Errno) {
+	if c.int(1) != unix.SOL_SOCKET || c.int(2) != unix.SO_ERROR {
+		return 0, unix.ENOPROTOOPT
+	}
+	*(*int32)(c.p) = int32(s.err)
+	return 0, 0
+}
+
+func (s *socket) setsockopt(c call) (int, unix.Errno) {
+	if c.int(1) == unix.IPPROTO_TCP && c.int(2) == unix.TCP_USER_TIMEOUT {
+		s.userTimeout = time.Duration(*(*int32)(c.p)) * time.Millisecond
+	}
+	return 0, 0
+}
+
+func (s *socket) recvfrom(c call) (int, unix.Errno) {
+	if c.int(3)&unix.MSG_PEEK != 0 && s.received.Len() > 0 {
+		return copy(c.buffer(), s.received.Bytes()), 0
+	}
+	return s.read(c.buffer())
+}
+
+func (s *socket) read(p []byte) (int, unix.Errno) {
+	switch {
+	case s.received.Len() > 0:
+		n, _ := s.received.Read(p) // the buffer is not empty
+		s.peer.writable.fire()
+		return n, 0
+	case s.finished:
+		return 0, 0
+	}
+	return 0, cmp.Or(s.err, unix.EAGAIN)
+}
+
+func (s *socket) write(p []byte) (int, unix.Errno) {
+	switch {
+	case s.err == unix.ETIMEDOUT:
+		return 0, s.err
+	case s.err != 0 || s.shut || !s.connected:
+		return 0, unix.EPIPE
+	case !s.pipe && s.queuedBytes+s.peer.received.Len() >= socketBytes:
+		return 0, unix.EAGAIN
+	}
+	s.send(segment{kind: data, payload: slices.Clone(p)})
+	return len(p), 0
+}
+
+func (s *socket) shutdown(c call) (int, unix.Errno) {
+	if c.int(1) != unix.SHUT_RD && !s.shut {
+		s.shut = true
+		s.send(segment{kind: fin})
+	}
+	return 0, 0
+}
+
+func (s *socket) close() {
+	m := s.machine
+	s.closed, s.listening = true, false
+	m.bound = slices.DeleteFunc(m.bound, func(other *socket) bool { return other == s })
+	for _, accepted := range s.backlog {
+		accepted.close()
+	}
+	switch {
+	case s.peer == nil || s.err != 0:
+		s.dropQueue()
+	case m.off && s.family == unix.AF_INET:
+		s.dropQueue()
+		m.k.afterFunc(keepAliveTimeout, func() { s.send(segment{kind: rst}) })
+	case s.received.Len() > 0 && s.family == unix.AF_INET:
+		s.send(segment{kind: rst})
+	case !s.shut:
+		s.send(segment{kind: fin})
+	}
+	s.backlog, s.received = nil, bytes.Buffer{}
+}

@@ -1,0 +1,116 @@
+package virtual
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net/netip"
+	"time"
+)
+
+// BinDir is the directory that contains the programs cairn and shardkv.
+const BinDir = "/usr/bin"
+
+// epoch is the time at which a simulation starts. It is later than any time that a library has noted at its start.
+var epoch = time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)
+
+// patchedGo contains the functions that the overlay adds to Go.
+type patchedGo struct {
+	run        func(k *kernel, seed uint64, now int64, f func())
+	wait       func() // until all other goroutines are blocked
+	thaw       func() // continues the goroutines of processes that are no longer frozen
+	enter      func(*schedule)
+	current    func() *schedule
+	goroutines func(*schedule) int
+	programs   map[string]func()
+}
+
+// patched is nil in a build without the overlay.
+var patched *patchedGo
+
+// Available reports whether this binary was built with the overlay of WriteOverlay, so that it can call Run.
+func Available() bool { return patched != nil }
+
+// World is a set of machines and their network. Its methods, and those of its machines, may be called by any goroutine
+// under Run.
+type World struct{ k *kernel }
+
+// Run calls main in virtual time, as the first process of the machine Home. It draws how eagerly goroutines switch and
+// how slow disks and links are, from the seed. The output of all other processes is merged into log, which must not
+// take a lock, nor be os.Stdout or os.Stderr.
+//
+// Run returns when main has returned. The other goroutines then stay blocked forever, so a process can call Run only
+// once. It needs GOMAXPROCS=1 in its environment. A panic in any simulated process ends the real one.
+func Run(seed uint64, log io.Writer, main func(*World)) error {
+	if !Available() {
+		return errors.New("this binary was built without the overlay for virtual time")
+	}
+	k := newKernel(log)
+	ended := make(chan struct{})
+	go patched.run(k, seed, epoch.UnixNano(), func() {
+		k.boot()
+		main(&World{k})
+		k.atRest(func() {
+			for _, p := range k.processes {
+				p.Frozen = true
+			}
+			close(ended)
+		})
+	})
+	<-ended
+	return nil
+}
+
+// Home returns the machine of the caller of Run. Its address is 10.0.255.1, and it never fails.
+func (w *World) Home() *Machine { return w.k.machines[0] }
+
+// AddMachine adds a machine with a host name and an IPv4 address.
+func (w *World) AddMachine(name string, ip netip.Addr) *Machine { return w.k.addMachine(name, ip) }
+
+// Hash returns a hash of all data that was sent over the network, with the times. Two runs with the same hash have
+// done the same.
+func (w *World) Hash() uint64 { return w.k.hash.Sum64() }
+
+// Elapsed returns the virtual time since the start.
+func (w *World) Elapsed() time.Duration { return time.Since(epoch) }
+
+// Leaks returns the stacks of goroutines that were left when a process had stopped gracefully after SIGTERM.
+func (w *World) Leaks() []string { return w.k.leaks }
+
+// String describes what Run has drawn.
+func (w *World) String() string {
+	t := w.k.timing
+	return fmt.Sprintf("yield 1/%d, stall 1/%d for %s, sync %s, jitter %s",
+		t.yield, t.stall, t.stallFor, t.sync, t.jitter)
+}
+
+// Observe calls f for each Event from now on, until f returns false. f must neither block nor take a lock.
+func (w *World) Observe(f func(Event) bool) { w.k.observers = append(w.k.observers, f) }
+
+// Event is a step of a process at which a fault is likely to find a bug.
+type Event struct {
+	Machine *Machine
+	Output  string // a line of its standard output or error
+	File    string // the name of a file that it has created, renamed or removed, without the directory
+}
+
+// timing is the speed of the machines. Each run draws its own, because each hides other bugs.
+type timing struct {
+	yield, stall uint32        // as in schedule
+	stallFor     time.Duration // longest stall
+	sync         time.Duration // longest sync of a file
+	jitter       time.Duration // longest additional delay of a segment
+}
+
+func drawTiming() timing {
+	return timing{
+		yield:    oneOf[uint32](0, 8, 64),
+		stall:    oneOf[uint32](0, 500, 5000),
+		stallFor: oneOf(time.Millisecond, 20*time.Millisecond),
+		sync:     oneOf(200*time.Microsecond, 2*time.Millisecond, 10*time.Millisecond),
+		jitter:   oneOf(100*time.Microsecond, time.Millisecond, 5*time.Millisecond),
+	}
+}
+
+func oneOf[T any](of ...T) T { return of[rand.IntN(len(of))] }
