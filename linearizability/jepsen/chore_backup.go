@@ -213,7 +213,7 @@ func (d *disaster) chooseLost(ctx context.Context) error {
 	return errors.New("no minority of the nodes has a replica of each of Cairn's own ranges")
 }
 
-// countUp writes n to the key first with a comparison, and then to the key second, for ever larger n.
+// countUp writes n to the key first with a comparison, and then to the key second, for growing n.
 func countUp(ctx context.Context, kv goclient.KV) {
 	revision, err := kv.Put(ctx, "first", nil)
 	for n := 0; err == nil && pause(ctx, nil, appPause); n++ {

@@ -27,7 +27,7 @@ type contest struct {
 	election bool
 
 	mu    sync.Mutex
-	owner *goclient.Session // nil after the owner has begun to release the lock
+	owner *goclient.Session // nil after the owner has started to release the lock
 	token int64             // of the last owner
 }
 

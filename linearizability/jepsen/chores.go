@@ -87,7 +87,7 @@ func (r *run) doChore(ctx context.Context, chore Chore, rand *base.Rand) error {
 	return err
 }
 
-// finishChores runs each chore in the healthy cluster, and then the finale. A virtual cluster must also come to rest,
+// finishChores runs each chore in the healthy cluster, and then the finale. A virtual cluster must also become idle,
 // and stop cleanly.
 func (r *run) finishChores(ctx context.Context) {
 	c, rand := r.cluster, base.NewRand(r.Seed)
@@ -103,7 +103,7 @@ func (r *run) finishChores(ctx context.Context) {
 		}
 	}
 	if c.machines != nil {
-		check("the cluster comes to rest", func() error { return c.awaitQuiet(ctx) })
+		check("the cluster becomes idle", func() error { return c.awaitQuiet(ctx) })
 	}
 	for _, chore := range slices.Concat(r.Chores, r.Finale) {
 		check("chore "+chore.Name+" succeeds without faults", func() error { return r.doChore(ctx, chore, rand) })

@@ -28,11 +28,11 @@ func TestReadOnceReturnsAllPages(t *testing.T) {
 	for _, outside := range []string{"s000/z", "s0010", "s002/a"} {
 		fakes[0].data.keys[outside] = &mvccpb.KeyValue{Key: []byte(outside)}
 	}
-	got, err := readOnce(t.Context(), fakes[0].address, defaultKeyspace(), "s001/", nil)
+	got, err := dialer{}.readOnce(t.Context(), fakes[0].address, defaultKeyspace(), "s001/", nil)
 	if err != nil || len(got.keys) != 2*pageKeys+500 || got.revision != 1 {
 		t.Fatalf("got %d keys, error %v", len(got.keys), err)
 	}
-	again, err := readOnce(t.Context(), fakes[0].address, defaultKeyspace(), "s001/", got)
+	again, err := dialer{}.readOnce(t.Context(), fakes[0].address, defaultKeyspace(), "s001/", got)
 	if err != nil || got.diff(again, keySet{}) != "" {
 		t.Errorf("second read: got difference %q, error %v, want none", got.diff(again, keySet{}), err)
 	}

@@ -11,8 +11,8 @@ import (
 	"time"
 )
 
-// cairn status must report a problem if, and only if, one lasts. And without faults and clients, a cluster must come to
-// rest.
+// cairn status must report a problem if, and only if, one lasts. And without faults and clients, a cluster must become
+// idle.
 
 // problems returns the problems that cairn status reports at a node.
 func (c *Cluster) problems(ctx context.Context, n *Node) (causes []string, err error) {
@@ -73,7 +73,7 @@ func (c *Cluster) checkProblemReported(ctx context.Context, rd round, what strin
 }
 
 const (
-	// quietWindow is the time without a change after which a cluster is at rest.
+	// quietWindow is the time without a change after which a cluster is idle.
 	quietWindow = 20 * time.Second
 	// quietTimeout limits the wait for such a window. The balancer may still have moves to make.
 	quietTimeout = 5 * time.Minute
@@ -100,7 +100,7 @@ func (c *Cluster) awaitQuiet(ctx context.Context) error {
 	return err
 }
 
-// activity returns counters that stand still while the cluster is at rest.
+// activity returns counters that stand still while the cluster is idle.
 func (c *Cluster) activity(ctx context.Context) (map[string]uint64, error) {
 	st, err := c.status(ctx, 0)
 	counters := make(map[string]uint64)

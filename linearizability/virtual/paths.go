@@ -89,8 +89,8 @@ func (k *kernel) install(name string, mode uint32, content string) *inode {
 
 func text(p unsafe.Pointer) string { return unix.BytePtrToString((*byte)(p)) }
 
-// resolve returns the entry that a path names, relative to a directory's descriptor. The entry need not exist. follow
-// says whether a symbolic link at the end of the path is followed.
+// resolve returns the entry that a path names, relative to a directory's descriptor. The entry need not exist. With
+// follow, a symbolic link at the end of the path is followed.
 func (k *kernel) resolve(p *process, dirfd int, name string, follow bool) (place, unix.Errno) {
 	switch {
 	case name == "":

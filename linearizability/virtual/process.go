@@ -270,7 +270,7 @@ func (k *kernel) signal(p *process, s unix.Signal) {
 		p.terminated = p.terminated || s == unix.SIGTERM
 	case s == unix.SIGQUIT:
 		stacks := []byte("SIGQUIT: quit\n" + strings.Join(p.stacks(), "\n\n") + "\n")
-		_, _ = p.stdio[2].write(stacks) // as in a real process, nobody may be reading
+		_, _ = p.stdio[2].write(stacks) // the reader may be gone
 		k.end(p, killedBy(s))
 	default:
 		k.end(p, killedBy(s))
