@@ -48,11 +48,13 @@ func clockNemeses() []Nemesis {
 		}
 	}
 	drift := func(r *base.Rand) *faultpb.Clock { return &faultpb.Clock{DriftMillionths: r.Int63n(100_000) - 50_000} }
+	hours := row("clock-step-hours", "a node's wall clock jumps by up to two days", one, step(time.Hour, 48*time.Hour))
+	hours.Needs = []Capability{Virtual} // the clock stays wrong, which would affect all later stages of a long run
 	return []Nemesis{
 		row("clock-step", "a node's wall clock jumps by 10 ms to 3 s", one, step(10*time.Millisecond, 3*time.Second)),
 		row("clock-step-leader", "the leader's wall clock jumps by 10 ms to 3 s", leader, step(10*time.Millisecond, 3*time.Second)),
 		row("clock-step-far", "a node's wall clock jumps by up to ten minutes", one, step(time.Minute, 10*time.Minute)),
-		row("clock-step-hours", "a node's wall clock jumps by up to two days", one, step(time.Hour, 48*time.Hour)),
+		hours,
 		row("clock-drift", "every clock runs up to 5 % fast or slow, as far as leases allow", everyNode, drift),
 		row("clock-freeze", "a node's wall clock stops", leader, func(*base.Rand) *faultpb.Clock { return &faultpb.Clock{Frozen: true} }),
 	}
