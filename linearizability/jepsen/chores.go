@@ -91,11 +91,14 @@ func (r *run) doChore(ctx context.Context, chore Chore, rand *base.Rand) error {
 // and stop cleanly.
 func (r *run) finishChores(ctx context.Context) {
 	c, rand := r.cluster, base.NewRand(r.Seed)
-	check := func(name string, do func() error) {
+	reportViolations := func() {
 		for _, f := range c.takeViolations() {
 			r.report.fail(-1, f.Checker, "%s", f.What)
 		}
-		if len(r.report.Failures) > 0 {
+	}
+	defer reportViolations()
+	check := func(name string, do func() error) {
+		if reportViolations(); len(r.report.Failures) > 0 {
 			return // the cluster may be broken, and then each further check would only wait for its timeout
 		}
 		if err := do(); err != nil {
@@ -114,7 +117,6 @@ func (r *run) finishChores(ctx context.Context) {
 			r.report.fail(-1, "no leaked goroutines", "%s", stacks)
 		}
 	}
-	check("", func() error { return nil })
 }
 
 // inspect runs some of the commands that only read.

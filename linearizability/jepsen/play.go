@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
-// Each scenario runs in a process of its own, because a simulation cannot be cleaned up. The process reads and writes
+// Each scenario runs in a separate process, because a simulation cannot be cleaned up. The process reads and writes
 // these files in its working directory, beside the report.
 const (
 	scenarioFile = "scenario.json"
@@ -29,11 +29,10 @@ const (
 
 // Outcome is the result of a scenario.
 type Outcome struct {
-	Failures []Failure      `json:"failures"`
-	Hash     string         `json:"hash"` // see virtual.World.Hash
-	Virtual  time.Duration  `json:"virtual_ns"`
-	CPU      time.Duration  `json:"cpu_ns"`
-	Steps    map[string]int `json:"steps"` // how often nodes have logged each message, and changed each file
+	Failures []Failure     `json:"failures"`
+	Hash     string        `json:"hash"` // see virtual.World.Hash
+	Virtual  time.Duration `json:"virtual_ns"`
+	CPU      time.Duration `json:"cpu_ns"`
 }
 
 // Limits of a scenario with up to nine nodes. A larger one gets proportionally more.
@@ -59,7 +58,7 @@ func Play() error {
 	var failure error
 	err = virtual.Run(s.Seed, log, func(w *virtual.World) {
 		var report *Report
-		if report, out.Steps, failure = s.play(w, slog.New(slog.NewTextHandler(log, nil))); failure == nil {
+		if report, failure = s.play(w, slog.New(slog.NewTextHandler(log, nil))); failure == nil {
 			out.Failures, out.Hash, out.Virtual = report.Failures, fmt.Sprintf("%016x", w.Hash()), w.Elapsed()
 		}
 	})

@@ -216,14 +216,14 @@ func (s *Scenario) Validate() error {
 }
 
 // play runs a scenario in a world, and writes its report into the working directory.
-func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, map[string]int, error) {
+func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) {
 	o, only, err := s.plan()
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	collector, err := net.Listen("tcp", collectorAddress)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	go http.Serve(collector, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		_, _ = io.Copy(io.Discard, r.Body)
@@ -241,11 +241,10 @@ func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, map[str
 		Logger:    logger,
 	})
 	if err != nil {
-		return &Report{Failures: []Failure{{-1, "the cluster starts", err.Error()}}}, nil, nil
+		return &Report{Failures: []Failure{{-1, "the cluster starts", err.Error()}}}, nil
 	}
 	o.Dir, o.Logger, o.Limits.Recovery = ".", logger, c.stretch(virtualRecovery)
-	report, err := newRun(c, o).runStages(ctx, []stage{only})
-	return report, c.steps, err
+	return newRun(c, o).runStages(ctx, []stage{only})
 }
 
 // virtualRecovery limits the recovery after a round. After a cut of half a minute, TCP may wait as long again.

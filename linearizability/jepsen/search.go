@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"iter"
-	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -31,12 +30,11 @@ type Summary struct {
 	Played       int
 	Failed       []uint64 // seeds
 	Virtual, CPU time.Duration
-	Steps        map[string]int // number of scenarios in which each step of Outcome.Steps has happened
 }
 
 // Run plays scenarios until there are no more, or Played ends the search. After an error, the summary is incomplete.
 func (s *Search) Run(ctx context.Context, scenarios iter.Seq[Scenario]) (*Summary, error) {
-	sum, more := &Summary{Steps: make(map[string]int)}, true
+	sum, more := &Summary{}, true
 	var mu sync.Mutex
 	next, stop := iter.Pull(scenarios)
 	defer stop()
@@ -90,9 +88,6 @@ func (sum *Summary) add(s Scenario, out *Outcome) {
 	sum.Played, sum.Virtual, sum.CPU = sum.Played+1, sum.Virtual+out.Virtual, sum.CPU+out.CPU
 	if len(out.Failures) > 0 {
 		sum.Failed = append(sum.Failed, s.Seed)
-	}
-	for step := range maps.Keys(out.Steps) {
-		sum.Steps[step]++
 	}
 }
 
