@@ -96,30 +96,35 @@ func (m *Keyspaces) Create(ctx context.Context, req *clusterpb.CreateKeyspaceReq
 	if err != nil || req.DryRun {
 		return nil, err
 	}
-	for first := 0; first < rangeCount(rec.KeyspaceRecord); first += createPage {
-		if err := m.placeReplicas(ctx, rec.KeyspaceRecord, first); err != nil {
-			return nil, err
-		}
-		if err := m.awaitRanges(ctx, rec.KeyspaceRecord, first); err != nil {
-			return nil, err
-		}
-	}
 	active := proto.CloneOf(rec.KeyspaceRecord)
 	active.State = metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE
-	ok, err := m.write(ctx, req.Name, rec.revision, active)
-	if err != nil {
-		return nil, err
+	written := false
+	if err = m.createRanges(ctx, rec.KeyspaceRecord); err == nil {
+		written, err = m.write(ctx, req.Name, rec.revision, active)
 	}
-	if !ok { // another request finished or dropped it
-		if rec, err = m.read(ctx, req.Name); err != nil {
-			return nil, err
-		}
-		if rec == nil || rec.KeyspaceId != active.KeyspaceId || rec.State != active.State {
+	if !written { // another request may have finished or dropped it, after which nodes refuse to create replicas
+		switch now, unread := m.read(ctx, req.Name); {
+		case unread != nil || now != nil && now.revision == rec.revision:
+			return nil, cmp.Or(err, unread)
+		case now == nil || now.KeyspaceId != active.KeyspaceId || now.State != active.State:
 			return nil, status.Errorf(codes.Aborted, "keyspace %s was dropped during its creation", req.Name)
 		}
 	}
 	m.cfg.Logger.Info("keyspace created", "name", req.Name, "id", base.KeyspaceID(active.KeyspaceId), "range", active.First.RangeId)
 	return active, nil
+}
+
+// createRanges creates the first ranges of a keyspace, and waits until they are usable.
+func (m *Keyspaces) createRanges(ctx context.Context, rec *metapb.KeyspaceRecord) error {
+	for first := 0; first < rangeCount(rec); first += createPage {
+		if err := m.placeReplicas(ctx, rec, first); err != nil {
+			return err
+		}
+		if err := m.awaitRanges(ctx, rec, first); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func checkCreate(req *clusterpb.CreateKeyspaceRequest) error {

@@ -154,6 +154,30 @@ func (f *fakeCluster) Descriptor(context.Context, base.KeyspaceID, []byte) (*met
 	return nil, errInterrupted
 }
 
+// overtakenCluster lets another request finish a creation before any node gets the request to create its replicas.
+type overtakenCluster struct {
+	*fakeCluster
+	overtake func()
+}
+
+func (o overtakenCluster) CreateReplicas(ctx context.Context, _ base.NodeID, rec *metapb.KeyspaceRecord, _ int) error {
+	o.overtake()
+	return o.keyspaces(3).CheckCreating(ctx, rec)
+}
+
+func TestOvertakenCreationSucceeds(t *testing.T) {
+	f, req := newFakeCluster(), &clusterpb.CreateKeyspaceRequest{Name: "orders"}
+	slow := f.keyspaces(3)
+	slow.cfg.Cluster = overtakenCluster{f, sync.OnceFunc(func() {
+		if _, err := f.keyspaces(3).Create(t.Context(), req); err != nil {
+			t.Error(err)
+		}
+	})}
+	if rec, err := slow.Create(t.Context(), req); rec.GetState() != metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE {
+		t.Errorf("got %v, error %v; want the active keyspace", rec, err)
+	}
+}
+
 func TestCreateFindDrop(t *testing.T) {
 	f, ctx := newFakeCluster(), t.Context()
 	k := f.keyspaces(4)
