@@ -12,6 +12,8 @@ import (
 	"strconv"
 	"sync"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -61,18 +63,26 @@ func (c *cluster) count(write func(value string) error) (stop func()) {
 			if err := write(strconv.Itoa(i)); err == nil {
 				i++
 			}
+			<-time.After(time.Millisecond)
 		}
 	})
 	return func() { cancel(); wg.Wait() }
 }
 
 // The keyspace has more ranges than one read may cover, and clients write to it through nodes whose clocks differ.
-func TestBackupOfManyRangesIsConsistent(t *testing.T) {
+// Only the network takes time, because on a slow machine a backup rightly gives up instead of holding up writers.
+func TestBackupOfManyRangesIsConsistent(t *testing.T) { synctest.Test(t, testBackupOfManyRanges) }
+
+func testBackupOfManyRanges(t *testing.T) {
 	const ranges, ks = 8200, routertest.Sharded
 	c, ctx := newCluster(t, 3), t.Context()
 	c.AllowTxns()
 	c.shardWidely(ranges)
 	c.Nodes[3].ClockSkew.Store(-60e6)
+	c.Intercept(func(routertest.Message) routertest.Fate {
+		<-time.After(100 * time.Microsecond)
+		return routertest.Deliver
+	})
 	cause, effect, left, right := keyIn(0), keyIn(ranges-1), keyIn(3000), keyIn(6000)
 	stopPuts := c.count(func(value string) error {
 		_, err := c.Nodes[1].Put(ctx, ks, cause, value)
