@@ -31,7 +31,7 @@ func newMany() *cobra.Command {
 				return err
 			}
 			m.Command = func() *exec.Cmd {
-				args := []string{"worker", fmt.Sprint("--shards=", m.Only.Shards), fmt.Sprint("--rollouts=", m.Only.Rollouts), fmt.Sprint("--txns=", m.Only.Txns)}
+				args := []string{"worker", fmt.Sprint("--shards=", m.Only.Shards), fmt.Sprint("--txns=", m.Only.Txns)}
 				for _, class := range m.Only.Classes {
 					args = append(args, "--class", class)
 				}
@@ -56,7 +56,6 @@ func newMany() *cobra.Command {
 	f.DurationVar(&m.Limit, "limit", 5*time.Minute, "time limit for one seed")
 	f.StringSliceVar(&m.Only.Classes, "class", nil, "only faults of these classes, such as F01,F09")
 	f.BoolVar(&m.Only.Shards, "shards", false, "add shards to every seed")
-	f.BoolVar(&m.Only.Rollouts, "rollouts", false, "add rollouts to every seed")
 	f.BoolVar(&m.Only.Txns, "txns", false, "add transactions over ranges to every seed")
 	f.StringVar(&keep, "keep", "out/sim", "directory for shrunk failing seeds")
 	f.IntVar(&shrink, "shrink", 300, "maximum number of runs to shrink a failing seed; 0 keeps it unchanged")
@@ -148,7 +147,6 @@ func newWorker() *cobra.Command {
 		RunE: func(cmd *cobra.Command, _ []string) error { return sim.Work(cmd.InOrStdin(), cmd.OutOrStdout(), only) },
 	}
 	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to every seed")
-	c.Flags().BoolVar(&only.Rollouts, "rollouts", false, "add rollouts to every seed")
 	c.Flags().BoolVar(&only.Txns, "txns", false, "add transactions over ranges to every seed")
 	c.Flags().StringSliceVar(&only.Classes, "class", nil, "only faults of these classes")
 	return c

@@ -63,7 +63,6 @@ func newMutants() *cobra.Command {
 	c.Flags().Uint64Var(&h.first, "first", 1, "the first seed")
 	c.Flags().BoolVar(&h.shards, "shards", false, "add shards to every seed")
 	c.Flags().BoolVar(&h.txns, "txns", false, "add transactions over ranges to every seed")
-	c.Flags().BoolVar(&h.rollouts, "rollouts", false, "add rollouts to every seed")
 	return c
 }
 
@@ -73,7 +72,6 @@ type hunt struct {
 	hunts        int
 	shards       bool
 	txns         bool
-	rollouts     bool
 }
 
 func (h *hunt) run(ctx context.Context, out io.Writer, root string, all []*mutants.Mutant) error {
@@ -119,7 +117,7 @@ func (h *hunt) once(ctx context.Context, worker string, first uint64) (*sim.Summ
 	m := &sim.Many{
 		First: first, Seeds: h.seeds, Workers: runtime.NumCPU(), Limit: 5 * time.Minute,
 		Command: func() *exec.Cmd {
-			return exec.Command(worker, "worker", fmt.Sprint("--shards=", h.shards), fmt.Sprint("--rollouts=", h.rollouts), fmt.Sprint("--txns=", h.txns))
+			return exec.Command(worker, "worker", fmt.Sprint("--shards=", h.shards), fmt.Sprint("--txns=", h.txns))
 		},
 		Progress: func(s *sim.Summary) {
 			if len(s.Failures) > 0 {

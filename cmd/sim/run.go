@@ -43,7 +43,6 @@ func newRun() *cobra.Command {
 	c.Flags().BoolVar(&twice, "twice", false, "run twice and compare the hashes")
 	c.Flags().BoolVar(&plan, "plan", false, "only print the plan")
 	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to the seed")
-	c.Flags().BoolVar(&only.Rollouts, "rollouts", false, "add rollouts to the seed")
 	c.Flags().BoolVar(&only.Txns, "txns", false, "add transactions over ranges to the seed")
 	return c
 }

@@ -30,7 +30,6 @@ func newShrink() *cobra.Command {
 	c.Flags().IntVar(&budget, "runs", 500, "maximum number of runs")
 	c.Flags().StringVar(&dir, "to", "out/sim", "directory for the file")
 	c.Flags().BoolVar(&only.Shards, "shards", false, "add shards to the seed")
-	c.Flags().BoolVar(&only.Rollouts, "rollouts", false, "add rollouts to the seed")
 	c.Flags().BoolVar(&only.Txns, "txns", false, "add transactions over ranges to the seed")
 	return c
 }

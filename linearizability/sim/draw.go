@@ -10,10 +10,9 @@ import (
 
 // Only restricts the plans that Draw returns.
 type Only struct {
-	Classes  []string // of faults, such as F01; none means all
-	Shards   bool     // every plan has shards
-	Rollouts bool     // every plan has schedulers and rollouts; otherwise none has rollouts
-	Txns     bool     // every plan has transactions over several ranges
+	Classes []string // of faults, such as F01; none means all
+	Shards  bool     // every plan has shards
+	Txns    bool     // every plan has transactions over several ranges
 }
 
 // Draw returns the plan of a seed.
@@ -76,7 +75,6 @@ func Draw(seed uint64, only Only) *Plan {
 	drawCopies(r, p, only)
 	drawShards(r, p, only)
 	drawTxns(p, only)
-	drawRollouts(p, only)
 	drawLogFormats(p)
 	sort.SliceStable(p.Faults, func(i, j int) bool { return p.Faults[i].At < p.Faults[j].At })
 	return p

@@ -17,7 +17,6 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/linearizability/growth"
-	"github.com/cairndb/cairn/meta/rollout"
 )
 
 var (
@@ -37,18 +36,16 @@ const (
 func TestEndurance(t *testing.T) {
 	days := *enduranceDays
 	w := newWorld(&Plan{
-		Version: PlanVersion, Seed: *enduranceSeed, Nodes: survivors + 2 + days/2, Spare: days / 2, Allocator: true, Rollouts: true,
+		Version: PlanVersion, Seed: *enduranceSeed, Nodes: survivors + 2 + days/2, Spare: days / 2, Allocator: true,
 		Ranges: 4, Workload: []string{"txn", "cross-bank", "cross-lock", "cross-watch"}, Clients: 2, Think: time.Second, LogKeep: 20, SegmentBytes: 8192,
 		Network: NetworkPlan{Delay: time.Millisecond, Jitter: time.Millisecond}, Disk: DiskPlan{Sync: time.Millisecond, Apply: time.Millisecond},
 	}, nil)
-	w.rollouts.spared = len(w.nodes)
 	defer w.close()
 	for _, n := range w.nodes {
 		n.start()
 	}
 	if w.await("elect the first leaders", firstLimit, w.allLed) && w.setup() {
 		w.sys.stepOperations()
-		w.rollouts.operate()
 	}
 	var sizes []map[string]float64
 	var simulated time.Duration
@@ -65,7 +62,7 @@ func TestEndurance(t *testing.T) {
 		t.Fatalf("day %d: %s: %s", len(sizes), v.Checker, v.What)
 	}
 	t.Logf("%s simulated, %d successful requests", simulated.Round(time.Second), w.result.OK)
-	for _, what := range []string{"ranges merged", "replica changes", "nodes left", "leases expired", "planned restarts", "elections"} {
+	for _, what := range []string{"ranges merged", "replica changes", "nodes left", "leases expired", "elections"} {
 		if t.Logf("%s: %d", what, w.result.Seen[what]); w.result.Seen[what] == 0 {
 			t.Errorf("got no %s", what)
 		}
@@ -85,9 +82,6 @@ func (w *world) workDay(day int, r *base.Rand) {
 			w.addClients(rg)
 		}
 	}
-	if w.rollouts.spared = len(w.nodes); day%3 == 2 { // rollouts take longer than all the rest
-		w.rollouts.spared = survivors
-	}
 	older, newer := survivors+day/2, survivors+day/2+1
 	w.plan.Faults = []Fault{{Kind: "kill", Node: newer, At: between(r, 0, workingDay), For: 2 * time.Second}}
 	if day%2 == 1 {
@@ -102,7 +96,7 @@ func (w *world) workDay(day int, r *base.Rand) {
 	faults.schedule()
 	w.until(w.now+workingDay, func() bool { return false })
 	w.clientsStopped = true
-	w.await("end the rollouts", rolloutLimit, func() bool { return w.clientsIdle() && w.rollouts.whyNotEnded() == "" })
+	w.await("end the clients' requests", w.recoveryLimit(), w.clientsIdle)
 	for tries := 0; tries < 300 && faults.merge(&Fault{Range: tries}); tries++ {
 		w.until(w.now+time.Second, func() bool { return false })
 	}
@@ -195,8 +189,6 @@ func (s *sizeWalk) walkStruct(v reflect.Value, field string) {
 		return // a client, with the responses that it has not read
 	case strings.HasSuffix(path, "/versioncache"), t.String() == "raftgroup.recent":
 		return // caches with a limit in bytes, which these workloads do not reach
-	case t == reflect.TypeFor[rollout.State]():
-		return // a copy of the simulator's systemTable
 	case strings.Contains(path, "/cairn/api/"), strings.Contains(path, "etcd/api"), strings.Contains(path, "protobuf"):
 		return // a message counts as one element
 	case path == "sync/atomic" && strings.HasPrefix(t.Name(), "Pointer["):

@@ -50,7 +50,7 @@ func newSystemTable(w *world) *systemTable {
 
 func (s *systemTable) newRecord(i int) *metapb.NodeRecord {
 	zones := []string{"a", "b", "c"}
-	return &metapb.NodeRecord{NodeId: uint64(i + 1), State: metapb.NodeState_NODE_STATE_ACTIVE, Generation: 1, Epoch: 1, Version: firstBinary,
+	return &metapb.NodeRecord{NodeId: uint64(i + 1), State: metapb.NodeState_NODE_STATE_ACTIVE, Generation: 1, Epoch: 1,
 		Locality: []*metapb.LocalityTier{{Key: "zone", Value: zones[i%len(zones)]}}}
 }
 
@@ -129,8 +129,7 @@ func (m *membership) tick() {
 func (m *membership) heartbeat() {
 	p, w := m.p, m.p.n.w
 	m.seq++
-	h := &metapb.HeartbeatRequest{NodeId: uint64(p.n.id), Incarnation: uint64(p.n.incarnation), Epoch: m.epoch, Seq: m.seq, Load: m.load(), Report: p.delivery.report()}
-	sent := p.store.Now()
+	h := &metapb.HeartbeatRequest{NodeId: uint64(p.n.id), Incarnation: uint64(p.n.incarnation), Epoch: m.epoch, Seq: m.seq, Load: m.load()}
 	for _, s := range p.store.Supports() {
 		h.Heard = append(h.Heard, peerReport(s))
 	}
@@ -144,7 +143,6 @@ func (m *membership) heartbeat() {
 			return
 		}
 		m.onHeartbeatResponse(a.(*metapb.HeartbeatResponse))
-		p.delivery.onTargets(a.(*metapb.HeartbeatResponse).Targets, p.store.Now().Sub(sent))
 	})
 }
 
@@ -187,7 +185,7 @@ func (m *membership) onHeartbeat(h *metapb.HeartbeatRequest) (any, error) {
 		return nil, &base.NotLeader{Range: w.meta.id}
 	}
 	m.table.Heartbeat(p.store.Now(), h)
-	return &metapb.HeartbeatResponse{Own: w.sys.record(base.NodeID(h.NodeId)), Nodes: m.table.Health(p.store.Now()), Targets: p.rollouts.onHeartbeat(h)}, nil
+	return &metapb.HeartbeatResponse{Own: w.sys.record(base.NodeID(h.NodeId)), Nodes: m.table.Health(p.store.Now())}, nil
 }
 
 // onHeartbeatResponse handles the response to a heartbeat. A node announces itself after its start, and when its record has a higher epoch.
@@ -230,7 +228,7 @@ func (m *membership) onHeartbeatResponse(a *metapb.HeartbeatResponse) {
 // announce updates the record of a node that has started or was fenced.
 func (s *systemTable) announce(n *node) (any, error) {
 	before := s.record(n.id)
-	announced := &metapb.NodeRecord{Locality: before.Locality, Incarnation: uint64(n.incarnation), Version: n.binary}
+	announced := &metapb.NodeRecord{Locality: before.Locality, Incarnation: uint64(n.incarnation)}
 	after, err := liveness.Announce(before, announced, "announced", int64(s.w.now/time.Microsecond))
 	if err != nil {
 		return nil, err

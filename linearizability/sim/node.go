@@ -37,7 +37,6 @@ type node struct {
 	died        time.Duration // end of the last process
 
 	storage
-	launcher
 }
 
 // slowness is the effect of active faults on a node's disk and appliers.
@@ -80,9 +79,6 @@ type process struct {
 
 	membership *membership // only in runs with schedulers, like the next field
 	placement  *placement
-
-	rollouts *rolloutDriver // only in runs with rollouts, like the next field
-	delivery *delivery
 
 	loaded                  bool // the first pass has loaded the replicas
 	stepQueued, applyQueued bool // an event for the pass, the apply is queued
@@ -147,10 +143,6 @@ func (n *node) start() {
 	if err != nil {
 		w.violate("crash image is valid", "%s: start the store after a crash: %v", n.id, err)
 		return
-	}
-	if w.rollouts != nil {
-		p.rollouts, p.delivery = &rolloutDriver{p: p}, newDelivery(p)
-		p.rollouts.again()
 	}
 	n.process = p
 	w.count("process starts")

@@ -101,7 +101,7 @@ func (s *systemTable) canSpare(id base.NodeID) bool {
 
 // drawPlacement enables schedulers in a third of the plans, and adds membership changes.
 func drawPlacement(r *base.Rand, p *Plan, only Only) {
-	if (r.Int63n(3) > 0 || !only.allows("W9")) && !only.Rollouts {
+	if r.Int63n(3) > 0 || !only.allows("W9") {
 		return
 	}
 	p.Allocator, p.SingleReplica = true, false

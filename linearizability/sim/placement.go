@@ -289,7 +289,7 @@ func (w *world) relocate(r *rangeInfo, on ...base.NodeID) {
 func (s *systemTable) stepOperations() {
 	w := s.w
 	for _, op := range s.ops {
-		if op.State != metapb.OperationState_OPERATION_STATE_RUNNING || op.Rollout != nil {
+		if op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
 			continue
 		}
 		r := w.byID[base.RangeID(op.RangeId)]

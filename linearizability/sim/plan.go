@@ -29,9 +29,6 @@ type Plan struct {
 	Allocator bool `json:",omitempty"`
 	Spare     int  `json:",omitempty"`
 
-	// Rollouts lets an operator roll out settings, restarts and upgrades. It requires Allocator.
-	Rollouts bool `json:",omitempty"`
-
 	// Shards has the workload of each shard of a database. With Agents, the database runs in other processes than the nodes.
 	Shards []string `json:",omitempty"`
 	Agents bool     `json:",omitempty"`

@@ -86,7 +86,6 @@ func errText(op *linearizability.Op) string {
 func (w *world) recover() {
 	w.clientsStopped = true
 	if !w.await("end the clients' requests", 2*clientTimeout+10*w.plan.Think, w.clientsIdle) ||
-		w.rollouts != nil && !w.await("end the rollouts", rolloutLimit, func() bool { return w.rollouts.whyNotEnded() == "" }) ||
 		!w.await("converge after the faults", w.recoveryLimit(), w.converged) {
 		return
 	}
@@ -184,9 +183,6 @@ func (w *world) converged() bool { return w.whyNotConverged() == "" }
 
 // whyNotConverged describes the first obstacle to convergence; "" if there is none.
 func (w *world) whyNotConverged() string {
-	if what := w.rollouts.whyNotEnded(); what != "" {
-		return what
-	}
 	for _, n := range w.nodes {
 		for i, o := range w.nodes {
 			if p := n.process; p != nil && o.process != nil && i != n.i && (p.peers.down[i] || w.now-p.peers.lastFrame[i] > 2*keepaliveInterval) {

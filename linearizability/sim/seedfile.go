@@ -88,9 +88,6 @@ func (p *Plan) Validate() error {
 	if p.Spare < 0 || p.Spare > p.Nodes-3 {
 		bad("%d spare nodes of %d: need at least 3 members", p.Spare, p.Nodes)
 	}
-	if p.Rollouts && !p.Allocator {
-		bad("rollouts require a plan with Allocator")
-	}
 	if len(p.Faults) > maxFaults {
 		bad("%d faults: at most %d are allowed", len(p.Faults), maxFaults)
 	}

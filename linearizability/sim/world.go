@@ -57,7 +57,6 @@ type world struct {
 	mergeGoals map[base.RangeID]mergeGoal
 	placements placementHistory
 	shards     []*shardInfo
-	rollouts   *rollouts // nil in runs without rollouts
 }
 
 // rangeInfo describes a range and the workload on it.
@@ -109,9 +108,6 @@ func newWorld(p *Plan, trace io.Writer) *world {
 	w.rules.tiling = newTiling(w)
 	if p.Allocator {
 		w.sys, w.mergeGoals, w.placements = newSystemTable(w), make(map[base.RangeID]mergeGoal), newPlacementHistory()
-	}
-	if p.Rollouts {
-		w.rollouts = newRollouts(w)
 	}
 	for i := range p.Nodes {
 		w.addNode(i)
@@ -170,7 +166,7 @@ func (w *world) discoverRange(d *metapb.RangeDescriptor) {
 func (w *world) addNode(i int) {
 	n := &node{w: w, i: i, id: base.NodeID(i + 1), rand: w.stream(fmt.Sprintf("node %d", i)), clock: newClock(ClockPlan{})}
 	n.storage = storage{disks: make([]shardDisk, len(w.shards)), claims: make([]shardClaim, len(w.shards)), rights: make(agentwire.Rights, 1+len(w.shards))}
-	n.wall, n.binary = n.clock, firstBinary
+	n.wall = n.clock
 	if i < len(w.plan.Clock) {
 		n.clock = newClock(w.plan.Clock[i])
 		n.wall = n.clock
@@ -277,9 +273,6 @@ func (w *world) run() {
 	}
 	if w.sys != nil {
 		w.sys.stepOperations()
-	}
-	if w.rollouts != nil {
-		w.rollouts.operate()
 	}
 	end := w.now + w.plan.Length
 	faults := newInjector(w)
