@@ -22,13 +22,14 @@ import (
 
 // buildFlags select the binary that plays scenarios.
 type buildFlags struct {
-	dir, plant string
-	cover      bool
+	dir   string
+	plant []string
+	cover bool
 }
 
 func (f *buildFlags) register(c *cobra.Command) {
 	c.Flags().StringVar(&f.dir, "report", filepath.Join("out", "virtual"), "`DIR` for the reports, and for the binary")
-	c.Flags().StringVar(&f.plant, "plant", "", "build the nodes with the planted bug `NAME` of "+mutants.Dir)
+	c.Flags().StringSliceVar(&f.plant, "plant", nil, "build the nodes with the planted bugs `NAMES` of "+mutants.Dir)
 }
 
 func (f *buildFlags) build(ctx context.Context) (*jepsen.Player, error) {
@@ -36,17 +37,17 @@ func (f *buildFlags) build(ctx context.Context) (*jepsen.Player, error) {
 	if err != nil {
 		return nil, err
 	}
-	var planted map[string]string
-	if f.plant != "" {
-		all, err := mutants.Load(root)
-		if err != nil {
-			return nil, err
-		}
-		i := slices.IndexFunc(all, func(m *mutants.Mutant) bool { return m.Name == f.plant })
+	all, err := mutants.Load(root)
+	if err != nil {
+		return nil, err
+	}
+	planted := make(map[string]string)
+	for _, name := range f.plant {
+		i := slices.IndexFunc(all, func(m *mutants.Mutant) bool { return m.Name == name })
 		if i < 0 {
-			return nil, usagef("unknown --plant %s: there is no %s/%[1]s.patch", f.plant, mutants.Dir)
+			return nil, usagef("unknown --plant %s: there is no %s/%[1]s.patch", name, mutants.Dir)
 		}
-		if planted, err = all[i].Sources(root); err != nil {
+		if err := all[i].Plant(root, planted); err != nil {
 			return nil, err
 		}
 	}
@@ -94,7 +95,8 @@ Run it in the source tree. The first run compiles every package again, which tak
 	fs.IntVar(&f.workers, "workers", runtime.NumCPU(), "number of seeds that run at a time")
 	fs.BoolVar(&f.twice, "twice", false, "run each seed twice, and fail if the runs differ")
 	fs.BoolVar(&f.keepGoing, "keep-going", false, "continue after a failure")
-	fs.BoolVar(&f.cover, "cover", false, "collect the coverage of node/... in the folder cover of --report")
+	fs.BoolVar(&f.cover, "cover", false,
+		"collect the coverage of node/... in the folder cover of --report, and list the log messages not reached")
 	fs.BoolVarP(&f.verbose, "verbose", "v", false, "print the hash of each seed")
 	f.register(c)
 	return c
@@ -126,8 +128,25 @@ func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) er
 	sum, err := search.Run(ctx, scenarios)
 	fmt.Fprintf(out, "%d of %d seeds failed %v; %.1f virtual hours in %.1f CPU minutes\n",
 		len(sum.Failed), sum.Played, sum.Failed, sum.Virtual.Hours(), sum.CPU.Minutes())
+	if err == nil && f.cover {
+		err = printUnreached(out, sum)
+	}
 	if err == nil && len(sum.Failed) > 0 {
 		err = errNotPassed
+	}
+	return err
+}
+
+// printUnreached lists the log messages that no seed has reached.
+func printUnreached(out io.Writer, sum *jepsen.Summary) error {
+	root, err := mutants.Root()
+	if err != nil {
+		return err
+	}
+	unreached, all, err := sum.Unreached(root)
+	if err == nil {
+		fmt.Fprintf(out, "%d of %d log messages were never reached:\n", len(unreached), all)
+		fmt.Fprintln(out, strings.Join(unreached, "\n"))
 	}
 	return err
 }

@@ -37,7 +37,7 @@ var layers = []struct {
 	{layer: 4, packages: []string{"node/events"}},
 	{layer: 4, packages: []string{"internal/logqueue"}, sees: []string{}},
 	{layer: 5, packages: []string{"internal/daemon"}, sees: []string{"internal/logqueue"}},
-	{layer: 4, packages: []string{"linearizability/virtual"}, sees: []string{}},
+	{layer: 4, packages: []string{"linearizability/virtual"}, sees: []string{"linearizability/mutants"}},
 	{layer: 4, packages: []string{"node/pki"}},
 	{layer: 4, packages: []string{"node/rest"}, sees: []string{"api"}},
 	{layer: 5, packages: []string{"node/router"}},

@@ -51,11 +51,29 @@ func withMirror(ctx context.Context, c *Cluster, r *base.Rand, single bool, use 
 	if err := m.connect(c.newName("mirror")); err != nil {
 		return err
 	}
-	_, err := m.client.CreateKeyspace(ctx, m.kv.Name(), single)
+	err := m.create(ctx)
 	if err == nil {
 		err = use(m)
 	}
 	return errors.Join(err, m.drop(ctx), m.client.Close())
+}
+
+// create creates the keyspace, sometimes with overlapping requests, as the processes of a starting application do.
+func (m *mirror) create(ctx context.Context) error {
+	errs := make([]error, oneOf(m.r, 1, 3))
+	var all sync.WaitGroup
+	for i := range errs {
+		delay := time.Duration(int64(i) * m.r.Int63n(int64(m.c.stretch(30*time.Millisecond))))
+		all.Go(func() {
+			pause(ctx, nil, delay)
+			_, errs[i] = m.client.CreateKeyspace(ctx, m.kv.Name(), !m.sharded)
+			if status.Code(errs[i]) == codes.AlreadyExists {
+				errs[i] = nil
+			}
+		})
+	}
+	all.Wait()
+	return errors.Join(errs...)
 }
 
 func (m *mirror) connect(keyspace string) error {

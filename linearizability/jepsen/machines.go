@@ -109,6 +109,8 @@ func machineNemeses() []Nemesis {
 		row("isolate-at-step", "F04", "isolates a node in the middle of a rare step", cut(isolated(atRareStep))),
 		row("isolate-own-leader", "F04", "isolates the leader of one of Cairn's own ranges", cut(isolated(ownLeader))),
 		row("reset-connections", "F06", "all connections of a machine break", resetConnections),
+		row(lateClients, "F06", "connections of clients break, and their last requests arrive late", breakLate(false)),
+		row("late-peers", "F06", "the same for the connections between nodes", breakLate(true)),
 		row("machine-disk-stall", "F09", "all syncs of a machine block", stallDisk(one)),
 		row("machine-disk-stall-at-step", "F09", "the same, in the middle of a rare step", stallDisk(atRareStep)),
 		// On a full disk, shardkv ends with a panic, which would end all simulated processes.
@@ -160,6 +162,31 @@ func resetConnections(_ context.Context, c *Cluster, r *base.Rand) (string, func
 	chosen := drawNodes(c, r, 1)
 	c.machines[chosen[0]].ResetConnections()
 	return "reset the connections of " + c.names(chosen), nil, nil
+}
+
+const lateClients = "late-clients"
+
+// breakLate sets virtual.Link.Breaks for the links from clients, or from nodes, to all nodes.
+func breakLate(fromNodes bool) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+		senders, percent := []*virtual.Machine{c.config.World.Home()}, oneOf[int64](r, 2, 5, 10)
+		if fromNodes {
+			senders, percent = c.machines, oneOf[int64](r, 1, 2)
+		}
+		set := func(percent int64) {
+			for _, from := range senders {
+				for _, to := range c.machines {
+					from.LinkTo(to).Breaks = percent
+				}
+			}
+		}
+		set(percent)
+		pause(ctx, nil, 4*time.Second) // even a short round must break some connections
+		return fmt.Sprintf("%d %% of the writes break their connection", percent), func(context.Context) error {
+			set(0)
+			return nil
+		}, nil
+	}
 }
 
 // fillMachineDisk fills a disk. The node may exit, and the heal restarts it.

@@ -146,8 +146,10 @@ func (m *meddler) undo(ctx context.Context, finish bool) error {
 				return err
 			}
 		}
-		err := eventually(ctx, func(ctx context.Context) error { return c.endOperations(ctx, cancelled) })
-		if err = errors.Join(err, m.restoreNodes(ctx)); err != nil {
+		err := eventually(ctx, func(ctx context.Context) error { // a rollback may wait for a drained node
+			return errors.Join(c.endOperations(ctx, cancelled), m.restoreNodes(ctx))
+		})
+		if err != nil {
 			return err
 		}
 	}
@@ -288,7 +290,7 @@ func (c *Cluster) callKV(ctx context.Context, n *Node, do func(context.Context, 
 // could not tell the clusters apart. The other nodes must ignore it, even while they have no quorum.
 func foreignNode(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	order := drawNodes(c, r, c.Len())
-	n, paused := c.Nodes[order[0]], order[1:1+r.Int63n(int64(c.Len()/2+1))]
+	n, paused := c.Nodes[order[0]], order[1:1+oneOf(r, 0, c.Len()/2, c.Len()/2)]
 	foreign := c.newSoloNode(n.Index, n.ClientAddr, c.newPath("foreign"))
 	foreign.args = append(foreign.args, "--bootstrap-expect", "1")
 	hidden := between([]int{Clients}, order[:1])
@@ -296,6 +298,7 @@ func foreignNode(ctx context.Context, c *Cluster, r *base.Rand) (string, func(co
 	for _, i := range paused {
 		err = errors.Join(err, c.Pause(i))
 	}
+	pause(ctx, nil, time.Duration(r.Int63n(int64(10*time.Second)))) // nodes look for their cluster only after a while
 	what := fmt.Sprintf("started another cluster in place of %s, and paused [%s]", n.Name, c.names(paused))
 	return what, func(context.Context) (err error) {
 		for _, i := range paused {

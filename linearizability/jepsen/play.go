@@ -10,7 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"runtime/debug"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -33,14 +33,8 @@ type Outcome struct {
 	Hash     string        `json:"hash"` // see virtual.World.Hash
 	Virtual  time.Duration `json:"virtual_ns"`
 	CPU      time.Duration `json:"cpu_ns"`
+	Reached  []string      `json:"reached"` // the messages that processes have logged
 }
-
-// Limits of a scenario with up to nine nodes. A larger one gets proportionally more.
-const (
-	cpuLimit    = 2 * time.Minute
-	memoryLimit = 6 << 30
-	idleLimit   = 20 * cpuLimit // of real time, for a process that is stuck without using the CPU
-)
 
 // Play runs the scenario in the working directory, in this process, which must be built by Build.
 func Play() error {
@@ -53,10 +47,16 @@ func Play() error {
 		return err
 	}
 	defer log.Close()
-	go enforceLimits(int64(1 + s.Nodes/10))
+	go virtual.EnforceLimits(int64(1 + s.Nodes/10))
 	var out Outcome
 	var failure error
 	err = virtual.Run(s.Seed, log, func(w *virtual.World) {
+		w.Observe(func(e virtual.Event) bool {
+			if name := stepName(e); e.Output != "" && !slices.Contains(out.Reached, name) {
+				out.Reached = append(out.Reached, name)
+			}
+			return true
+		})
 		var report *Report
 		if report, failure = s.play(w, slog.New(slog.NewTextHandler(log, nil))); failure == nil {
 			out.Failures, out.Hash, out.Virtual = report.Failures, fmt.Sprintf("%016x", w.Hash()), w.Elapsed()
@@ -66,21 +66,6 @@ func Play() error {
 		return err
 	}
 	return writeJSON(outcomeFile, out)
-}
-
-// enforceLimits crashes the process, with the stacks of all goroutines, when it hangs, spins or uses too much memory.
-func enforceLimits(factor int64) {
-	debug.SetTraceback("all")
-	start := time.Now()
-	for range time.Tick(time.Second) {
-		var used syscall.Rusage
-		_ = syscall.Getrusage(syscall.RUSAGE_SELF, &used) // fails only for invalid arguments
-		cpu := time.Duration(used.Utime.Nano() + used.Stime.Nano())
-		tooLarge := used.Maxrss<<10 > memoryLimit*min(factor, 2)
-		if cpu/time.Duration(factor) > cpuLimit || tooLarge || time.Since(start) > idleLimit {
-			panic(fmt.Sprintf("the scenario exceeds its limits, with %s of CPU time and %d MiB", cpu, used.Maxrss>>10))
-		}
-	}
 }
 
 // ReadScenario reads and validates a scenario file.
@@ -115,27 +100,18 @@ type Player struct {
 }
 
 // Build builds cmd/jepsen for virtual time into dir. root is the directory of the module, and planted is as for
-// virtual.WriteOverlay. With cover, processes write the coverage of package node and below to $GOCOVERDIR.
+// virtual.Build. With cover, processes write the coverage of package node and below to $GOCOVERDIR.
 func Build(ctx context.Context, root, dir string, planted map[string]string, cover bool) (*Player, error) {
 	dir, err := filepath.Abs(dir)
 	if err != nil {
 		return nil, err
 	}
-	overlay, err := virtual.WriteOverlay(ctx, root, filepath.Join(dir, "overlay"), planted)
-	if err != nil {
-		return nil, err
-	}
 	p := &Player{Binary: filepath.Join(dir, "player")}
-	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags=-w", "-overlay", overlay, "-o", p.Binary}
+	args := []string{"build", "-o", p.Binary}
 	if cover {
 		args = append(args, "-cover", "-coverpkg=./node/...,./cmd/jepsen")
 	}
-	cmd := exec.CommandContext(ctx, "go", append(args, "./cmd/jepsen")...)
-	cmd.Dir, cmd.Env = root, append(os.Environ(), "CGO_ENABLED=0")
-	if out, err := cmd.CombinedOutput(); err != nil {
-		return nil, fmt.Errorf("building for virtual time: %w\n%s", err, out)
-	}
-	return p, nil
+	return p, virtual.Build(ctx, root, dir, planted, append(args, "./cmd/jepsen")...)
 }
 
 // Play runs a scenario, and replaces dir by its report. A crash is a failure of the scenario, not an error.
@@ -147,7 +123,7 @@ func (p *Player) Play(ctx context.Context, s Scenario, dir string) (*Outcome, er
 	var crash bytes.Buffer
 	cmd := exec.CommandContext(ctx, p.Binary, "play")
 	cmd.Dir, cmd.Stderr, cmd.SysProcAttr = dir, &crash, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	cmd.Env = append([]string{"GOMAXPROCS=1", "GOGC=200", "TZ=UTC"}, p.Env...)
+	cmd.Env = append(virtual.Environ(), p.Env...)
 	err = cmd.Run()
 	if cmd.ProcessState == nil || ctx.Err() != nil {
 		return nil, errors.Join(err, ctx.Err())

@@ -30,7 +30,7 @@ type Scenario struct {
 	Workloads       []string `json:"workloads"`
 	Chores          []string `json:"chores,omitempty"`
 	Rounds          []Round  `json:"rounds"`
-	Finale          []string `json:"finale,omitempty"`
+	Finale          []string `json:"finale,omitempty"` // chores that run only after the last fault
 }
 
 // Round is a set of nemeses that are injected in order, held, and healed in the reverse order.
@@ -65,8 +65,10 @@ func Draw(seed uint64, nodes int) Scenario {
 		s.Workloads[0] = onShards
 	}
 	s.drawFlags(r)
-	s.Chores = s.drawChores(r, AllChores(), r.Int63n(4))
-	s.Finale = s.drawChores(r, AllFinales(), r.Int63n(2))
+	s.Chores = s.drawChores(r, AllChores(), 1+r.Int63n(3))
+	s.Finale = s.drawChores(r, AllChores(), 3)
+	s.Finale = slices.DeleteFunc(s.Finale, func(name string) bool { return slices.Contains(s.Chores, name) })
+	s.Finale = append(s.Finale, s.drawChores(r, AllFinales(), r.Int63n(2))...)
 	s.drawRounds(r)
 	return s
 }
@@ -111,11 +113,12 @@ func needsHealth(n Nemesis) bool { return n.Class == "F11" || n.Class == rangeCl
 func (s *Scenario) drawRounds(r *base.Rand) {
 	all, _ := runnable(AllNemeses(), s.missing())
 	faults := some(r, slices.DeleteFunc(slices.Clone(all), needsHealth), 2+r.Int63n(6))
-	changes := some(r, slices.DeleteFunc(all, func(n Nemesis) bool { return !needsHealth(n) }), 1+r.Int63n(3))
-	if oneIn(r, 3) {
-		changes = append(changes, operatorNemeses()[0])
+	changes := some(r, slices.DeleteFunc(all, func(n Nemesis) bool { return !needsHealth(n) }), 1+r.Int63n(2))
+	changes = append(changes, oneOf(r, operatorNemeses()...))
+	if oneIn(r, 3) { // no other fault affects the retries of clients
+		faults = append(faults, Nemesis{Name: lateClients})
 	}
-	const rounds = 10
+	const rounds = 8
 	for i, recovered := 0, true; i < rounds; i++ {
 		round := Round{HoldMillis: 100 << r.Int63n(7), Hurried: i < rounds-1 && oneIn(r, 4)}
 		if round.HoldMillis += r.Int63n(round.HoldMillis); oneIn(r, 10) {
@@ -189,7 +192,7 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 	if o.Chores, err = named(s, AllChores(), s.Chores, describeChore); err != nil {
 		return o, only, err
 	}
-	if o.Finale, err = named(s, AllFinales(), s.Finale, describeChore); err != nil {
+	if o.Finale, err = named(s, slices.Concat(AllChores(), AllFinales()), s.Finale, describeChore); err != nil {
 		return o, only, err
 	}
 	only = stage{Name: "scenario", Rest: time.Second, Length: time.Minute}

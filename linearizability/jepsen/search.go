@@ -1,12 +1,16 @@
 package jepsen
 
 import (
+	"bytes"
 	"context"
 	"fmt"
+	"io/fs"
 	"iter"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -30,11 +34,12 @@ type Summary struct {
 	Played       int
 	Failed       []uint64 // seeds
 	Virtual, CPU time.Duration
+	reached      map[string]bool // log messages
 }
 
 // Run plays scenarios until there are no more, or Played ends the search. After an error, the summary is incomplete.
 func (s *Search) Run(ctx context.Context, scenarios iter.Seq[Scenario]) (*Summary, error) {
-	sum, more := &Summary{}, true
+	sum, more := &Summary{reached: make(map[string]bool)}, true
 	var mu sync.Mutex
 	next, stop := iter.Pull(scenarios)
 	defer stop()
@@ -89,6 +94,34 @@ func (sum *Summary) add(s Scenario, out *Outcome) {
 	if len(out.Failures) > 0 {
 		sum.Failed = append(sum.Failed, s.Seed)
 	}
+	for _, message := range out.Reached {
+		sum.reached[message] = true
+	}
+}
+
+// logCall matches a call of a logger with a constant message.
+var logCall = regexp.MustCompile(`(?i:log|logger)\.(?:Debug|Info|Warn|Error)\("([^"\\]+)"[,)]`)
+
+// Unreached returns the log messages of package node and below that no scenario has logged, each with its position, and
+// the number of all messages. A node logs where something rare has happened, so each message is an assertion that must
+// sometimes be reached. root is the directory of the module.
+func (sum *Summary) Unreached(root string) (unreached []string, all int, err error) {
+	tree := os.DirFS(root)
+	err = fs.WalkDir(tree, "node", func(path string, _ fs.DirEntry, err error) error {
+		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") {
+			return err
+		}
+		text, err := fs.ReadFile(tree, path)
+		for _, at := range logCall.FindAllSubmatchIndex(text, -1) {
+			all++
+			if message := string(text[at[2]:at[3]]); !sum.reached[message] {
+				line := 1 + bytes.Count(text[:at[0]], []byte("\n"))
+				unreached = append(unreached, fmt.Sprintf("%s:%d: %s", path, line, message))
+			}
+		}
+		return err
+	})
+	return unreached, all, err
 }
 
 // shrinkSeeds is the number of seeds with which Shrink tries a smaller scenario. Any change gives a run another

@@ -13,6 +13,7 @@
 package mutants
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -70,34 +71,43 @@ func Load(root string) ([]*Mutant, error) {
 	return all, nil
 }
 
-// Sources returns the text of the files that the mutant changes, by absolute path.
-func (m *Mutant) Sources(root string) (map[string]string, error) {
-	sources := make(map[string]string)
-	for i := range m.Files {
-		path := filepath.Join(root, m.Files[i].Path)
+// Plant applies the mutant to sources, which contains the text of changed files by absolute path.
+func (m *Mutant) Plant(root string, sources map[string]string) error {
+	for _, file := range m.Files {
+		path := filepath.Join(root, file.Path)
 		old, err := os.ReadFile(path)
 		if err != nil {
-			return nil, err
+			return err
 		}
-		changed, err := m.Files[i].Apply(string(old))
+		changed, err := file.Apply(cmp.Or(sources[path], string(old)))
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w", m.Name, err)
+			return fmt.Errorf("%s: %w", m.Name, err)
 		}
 		sources[path] = changed.New()
 	}
-	return sources, nil
+	return nil
 }
 
 // Overlay writes the mutant's files into dir, and returns the argument of the Go command's flag -overlay that builds
 // them.
 func (m *Mutant) Overlay(root, dir string) (string, error) {
-	sources, err := m.Sources(root)
-	if err != nil {
+	sources := make(map[string]string)
+	if err := m.Plant(root, sources); err != nil {
+		return "", err
+	}
+	return WriteOverlay(dir, sources)
+}
+
+// WriteOverlay writes the texts of files, given by absolute path, into dir. It returns the argument of the Go command's
+// flag -overlay that builds them instead of the originals.
+func WriteOverlay(dir string, sources map[string]string) (string, error) {
+	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return "", err
 	}
 	replace := make(map[string]string)
 	for path, text := range sources {
-		replace[path] = filepath.Join(dir, strings.ReplaceAll(strings.TrimPrefix(path, root), "/", "_"))
+		// With another extension, the copies are not part of a package themselves.
+		replace[path] = filepath.Join(dir, strings.ReplaceAll(path, "/", "_")+".txt")
 		if err := os.WriteFile(replace[path], []byte(text), 0o644); err != nil {
 			return "", err
 		}

@@ -3,7 +3,7 @@
 //
 //	 cairn start      shardkv serve      cairn node drain      the caller of Run
 //	------------------------------------------------------------------------------
-//	 Go's standard library and runtime, with the overlay of WriteOverlay:
+//	 Go's standard library and runtime, with the overlay of Build:
 //	 one clock, a seeded scheduler, seeded randomness
 //	------------------------------------------------------------------------------
 //	 this package: the kernel, with processes, signals, files, disks and TCP

@@ -16,6 +16,9 @@ type Link struct {
 	Delay, Jitter  time.Duration // a packet takes Delay, plus up to Jitter
 	Loss           int64         // percentage of lost packets
 	BytesPerSecond int64         // 0 means no limit
+	// Breaks is the percentage of writes after which the sender sees its connection break. The data still arrives, but
+	// late, as it may behind a proxy.
+	Breaks int64
 
 	busyUntil time.Time // time at which the backlog is sent
 }
@@ -65,6 +68,7 @@ type sender struct {
 	timer       *time.Timer
 	userTimeout time.Duration // TCP_USER_TIMEOUT
 
+	late           bool          // the connection has broken, but the queue is still delivered
 	unacknowledged bool          // a segment has arrived, but its acknowledgement was dropped
 	blockedSince   time.Time     // of the first segment
 	backoff        time.Duration // 0 unless the first segment is blocked
@@ -144,6 +148,7 @@ func (s *socket) retransmit(seg segment) {
 	}
 	left := cmp.Or(s.userTimeout, giveUpTimeout) - time.Since(s.blockedSince)
 	if left <= 0 {
+		s.late = false
 		s.fail(unix.ETIMEDOUT)
 		return
 	}
@@ -188,4 +193,16 @@ func (s *socket) fail(err unix.Errno) {
 	s.wake()
 }
 
-func (s *socket) dropQueue() { s.queue, s.queuedBytes = nil, 0 }
+func (s *socket) dropQueue() {
+	if !s.late {
+		s.queue, s.queuedBytes = nil, 0
+	}
+}
+
+// breakLate breaks the connection for this end at once. The peer gets the last segment late, and a reset after that.
+func (s *socket) breakLate() {
+	last := &s.queue[len(s.queue)-1]
+	last.arrives = last.arrives.Add(rand.N(10 * time.Millisecond << rand.IntN(10)))
+	s.queue, s.late = append(s.queue, segment{kind: rst, arrives: last.arrives.Add(time.Second)}), true
+	s.fail(unix.ECONNRESET)
+}

@@ -3,14 +3,16 @@ package virtual
 import (
 	"context"
 	"embed"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
+
+	"github.com/cairndb/cairn/linearizability/mutants"
 )
 
 // supportedGo is the release of Go for which the overlay was reviewed. docs/virtual-clusters.md lists the steps of a
@@ -147,23 +149,35 @@ var programDirs = []string{"cmd/cairn", "cmd/shardkv"}
 // sources contains the text of changed files, by absolute path.
 type sources map[string]string
 
-// WriteOverlay writes the files that make a build able to call Run into dir, and returns the argument for the Go
-// command's flag -overlay. root is the directory of the module. planted contains the text of files that differ from
-// those in root, by absolute path; it may be nil. WriteOverlay fails unless it knows the installed release of Go.
-func WriteOverlay(ctx context.Context, root, dir string, planted map[string]string) (string, error) {
-	cmd := exec.CommandContext(ctx, "go", "env", "GOVERSION", "GOROOT")
-	cmd.Dir = root
-	out, err := cmd.Output()
-	if err != nil {
-		return "", fmt.Errorf("go env: %w", err)
+// Build builds a program that can call Run. args are those of the Go command, such as "build", "-o", "x", "./cmd/x".
+// root is the directory of the module, and dir gets the files of the overlay. planted contains the text of files that
+// differ from those in root, by absolute path; it may be nil. Build fails unless it knows the installed release of Go.
+func Build(ctx context.Context, root, dir string, planted map[string]string, args ...string) error {
+	goCommand := func(args ...string) (string, error) {
+		var stderr strings.Builder
+		cmd := exec.CommandContext(ctx, "go", args...)
+		cmd.Dir, cmd.Env, cmd.Stderr = root, append(os.Environ(), "CGO_ENABLED=0"), &stderr
+		out, err := cmd.Output()
+		if err != nil {
+			return "", fmt.Errorf("go %s, for virtual time: %w\n%s", args[0], err, &stderr)
+		}
+		return strings.TrimSpace(string(out)), nil
 	}
-	version, goroot, _ := strings.Cut(strings.TrimSpace(string(out)), "\n")
+	out, err := goCommand("env", "GOVERSION", "GOROOT")
+	if err != nil {
+		return err
+	}
+	version, goroot, _ := strings.Cut(out, "\n")
 	files := sources{}
 	maps.Copy(files, planted)
 	if err := errors.Join(files.patchGo(version, filepath.Join(goroot, "src")), files.patchPrograms(root)); err != nil {
-		return "", err
+		return err
 	}
-	return files.write(dir)
+	overlay, err := mutants.WriteOverlay(filepath.Join(dir, "overlay"), files)
+	if err == nil {
+		_, err = goCommand(slices.Insert(args, 1, "-trimpath", "-buildvcs=false", "-ldflags=-w", "-overlay", overlay)...)
+	}
+	return err
 }
 
 // patchGo changes the standard library in src.
@@ -253,24 +267,4 @@ func (s sources) substitute(pattern, old, replacement string) error {
 		return fmt.Errorf("%s does not contain %q", pattern, old)
 	}
 	return nil
-}
-
-func (s sources) write(dir string) (string, error) {
-	if err := os.MkdirAll(dir, 0o755); err != nil {
-		return "", err
-	}
-	replace := make(map[string]string)
-	for path, text := range s {
-		// With another extension, the copies are not part of a package themselves.
-		replace[path] = filepath.Join(dir, strings.ReplaceAll(path, "/", "_")+".txt")
-		if err := os.WriteFile(replace[path], []byte(text), 0o644); err != nil {
-			return "", err
-		}
-	}
-	raw, err := json.Marshal(map[string]any{"Replace": replace})
-	if err != nil {
-		return "", err
-	}
-	path := filepath.Join(dir, "overlay.json")
-	return path, os.WriteFile(path, raw, 0o644)
 }

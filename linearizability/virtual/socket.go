@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"encoding/binary"
+	"math/rand/v2"
 	"net/netip"
 	"slices"
 	"time"
@@ -259,6 +260,9 @@ func (s *socket) write(p []byte) (int, unix.Errno) {
 		return 0, unix.EAGAIN
 	}
 	s.send(segment{kind: data, payload: slices.Clone(p)})
+	if s.family == unix.AF_INET && rand.Int64N(100) < s.machine.LinkTo(s.destination()).Breaks {
+		s.breakLate()
+	}
 	return len(p), 0
 }
 

@@ -6,6 +6,8 @@ import (
 	"io"
 	"math/rand/v2"
 	"net/netip"
+	"runtime/debug"
+	"syscall"
 	"time"
 )
 
@@ -29,7 +31,7 @@ type patchedGo struct {
 // patched is nil in a build without the overlay.
 var patched *patchedGo
 
-// Available reports whether this binary was built with the overlay of WriteOverlay, so that it can call Run.
+// Available reports whether this binary was built by Build, so that it can call Run.
 func Available() bool { return patched != nil }
 
 // World is a set of machines and their network. Its methods, and those of its machines, may be called by any goroutine
@@ -41,25 +43,67 @@ type World struct{ k *kernel }
 // take a lock, nor be os.Stdout or os.Stderr.
 //
 // Run returns when main has returned. The other goroutines then stay blocked forever, so a process can call Run only
-// once. It needs GOMAXPROCS=1 in its environment. A panic in any simulated process ends the real one.
+// once. Its environment must be Environ. A panic in any simulated process ends the real one.
 func Run(seed uint64, log io.Writer, main func(*World)) error {
 	if !Available() {
 		return errors.New("this binary was built without the overlay for virtual time")
 	}
 	k := newKernel(log)
 	ended := make(chan struct{})
-	go patched.run(k, seed, epoch.UnixNano(), func() {
-		k.boot()
-		main(&World{k})
-		k.atRest(func() {
-			for _, p := range k.processes {
-				p.Frozen = true
+	go func() {
+		defer func() {
+			select {
+			case <-ended:
+				_ = recover() // package synctest reports the goroutines that are left as a deadlock
+			default:
 			}
-			close(ended)
+		}()
+		patched.run(k, seed, epoch.UnixNano(), func() {
+			k.boot()
+			main(&World{k})
+			k.atRest(func() {
+				for _, p := range k.processes {
+					p.Frozen = true
+				}
+				close(ended)
+			})
 		})
-	})
+	}()
 	<-ended
 	return nil
+}
+
+// Environ returns the environment for a process that calls Run.
+func Environ() []string { return []string{"GOMAXPROCS=1", "GOGC=200", "TZ=UTC"} }
+
+// Limits of a simulation with up to nine nodes.
+const (
+	cpuLimit    = 2 * time.Minute
+	memoryLimit = 6 << 30
+	idleLimit   = 20 * cpuLimit // of real time, for a process that is stuck without using the CPU
+)
+
+// EnforceLimits crashes the process, with the stacks of all goroutines, when it hangs, spins or uses too much memory.
+// A factor above 1 permits a larger simulation. It never returns, and its goroutine must be started before Run.
+func EnforceLimits(factor int64) {
+	debug.SetTraceback("all")
+	start := time.Now()
+	for range time.Tick(time.Second) {
+		var used syscall.Rusage
+		_ = syscall.Getrusage(syscall.RUSAGE_SELF, &used) // fails only for invalid arguments
+		cpu := time.Duration(used.Utime.Nano() + used.Stime.Nano())
+		tooLarge := used.Maxrss<<10 > memoryLimit*min(factor, 2)
+		if cpu/time.Duration(factor) > cpuLimit || tooLarge || time.Since(start) > idleLimit {
+			panic(fmt.Sprintf("the simulation exceeds its limits, with %s of CPU time and %d MiB", cpu, used.Maxrss>>10))
+		}
+	}
+}
+
+// Calm replaces what Run has drawn by the timing of an idle machine with an ordinary disk, for tests that assert times.
+// The seed still decides the order of goroutines. It must be called before the first process is started.
+func (w *World) Calm() {
+	w.k.timing = timing{yield: 64, sync: 8 * time.Millisecond, jitter: 2 * time.Millisecond}
+	w.k.processes[callerID].disturb(w.k.timing)
 }
 
 // Home returns the machine of the caller of Run. Its address is 10.0.255.1, and it never fails.
