@@ -1,4 +1,5 @@
-// Package e2e drives the real binary as real processes, through the public etcd client and the command line.
+// Package e2e drives the programs as they ship, through the public etcd client and the command line. Most tests run in
+// virtual time by default, and with real processes if -run or -real selects them.
 package e2e
 
 import (
@@ -19,28 +20,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
-	// What the binary is made of: go test must not show an old result after a change of it.
 	"github.com/cairndb/cairn/internal/freeport"
-	_ "github.com/cairndb/cairn/node"
+	_ "github.com/cairndb/cairn/node" // so that go test shows no old result after a change of the binary
 )
-
-var binary string
-
-func TestMain(m *testing.M) {
-	dir, err := os.MkdirTemp("", "cairn-e2e-")
-	if err != nil {
-		panic(err)
-	}
-	binary = filepath.Join(dir, "cairn")
-	build := exec.Command("go", "build", "-o", binary, "github.com/cairndb/cairn/cmd/cairn")
-	build.Env = append(os.Environ(), "CGO_ENABLED=0")
-	if out, err := build.CombinedOutput(); err != nil {
-		panic(fmt.Sprintf("building the binary: %v\n%s", err, out))
-	}
-	code := m.Run()
-	os.RemoveAll(dir)
-	os.Exit(code)
-}
 
 // proc is one node: a process that can be killed and started again on its store.
 type proc struct {
@@ -81,7 +63,7 @@ func newProc(t *testing.T, name, addr string, args ...string) *proc {
 	p.args = append([]string{"start", "--store", p.store, "--listen", addr, "--advertise", addr}, args...)
 	t.Cleanup(func() {
 		p.kill()
-		if t.Failed() {
+		if t.Failed() && world == nil {
 			p.saveLog()
 		}
 	})

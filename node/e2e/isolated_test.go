@@ -6,7 +6,9 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -16,7 +18,40 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/linearizability/virtual"
 )
+
+// machines are the simulated machines of the nodes of a cluster.
+type machines map[*proc]*virtual.Machine
+
+// startOnMachines starts a cluster of n nodes, each on its own machine.
+func startOnMachines(t *testing.T, n int) (*cluster, machines) {
+	t.Helper()
+	if world == nil {
+		t.Skip("needs simulated machines: run TestInVirtualTime/" + t.Name())
+	}
+	c, all := &cluster{t: t}, machines{}
+	for i := range n {
+		m := world.AddMachine(fmt.Sprint("node", i+1), netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))
+		p := newProc(t, m.Name, m.IP.String()+":7400", "--insecure", "--bootstrap-expect", fmt.Sprint(n))
+		p.env, all[p], c.procs = []string{m.Env()}, m, append(c.procs, p)
+	}
+	for _, p := range c.procs {
+		p.args = append(p.args, "--join", strings.Join(c.endpoints(), ","))
+		p.start()
+	}
+	c.waitReplicated(min(n, 3))
+	return c, all
+}
+
+// cut drops all packets between p and the other nodes, or ends that. Clients still reach p.
+func (all machines) cut(p *proc, cut bool) {
+	for other, m := range all {
+		if other != p {
+			m.LinkTo(all[p]).Cut, all[p].LinkTo(m).Cut = cut, cut
+		}
+	}
+}
 
 // probeTimeout is a kubelet's default time-out for a probe.
 const probeTimeout = time.Second
@@ -94,7 +129,7 @@ func (r *requests) end() {
 // moment of the cut, writes as soon as the node knows of it and another one leads. Leases stay alive. A kubelet's probes are answered within
 // their time-out, and none that leads to a restart fails.
 func TestIsolatedNodeFailsNoRequest(t *testing.T) {
-	c, nw := startNetworked(t, 3)
+	c, machines := startOnMachines(t, 3)
 	c.waitReady()
 	for _, leader := range []bool{false, true} {
 		t.Run(fmt.Sprintf("leader=%v", leader), func(t *testing.T) {
@@ -118,8 +153,8 @@ func TestIsolatedNodeFailsNoRequest(t *testing.T) {
 			defer reads.end()
 			reads.wait(c, 30)
 
-			nw.isolate(isolated)
-			defer nw.heal(isolated)
+			machines.cut(isolated, true)
+			defer machines.cut(isolated, false)
 			admin := clusterpb.NewClusterClient(dialRaw(t, isolated.addr))
 			eventually(t, 15*time.Second, func() error {
 				probes(t, isolated)
@@ -158,7 +193,7 @@ func TestIsolatedNodeFailsNoRequest(t *testing.T) {
 					t.Fatal("the lease was lost")
 				}
 			}
-			nw.heal(isolated)
+			machines.cut(isolated, false)
 			c.waitReady()
 		})
 	}

@@ -113,7 +113,8 @@ func (c *cluster) write(name string, ranges int) *writer {
 	cl := c.client(c.procs[0].addr, c.procs[1].addr)
 	for i := range 2 {
 		w.wg.Go(func() {
-			for n := i; ctx.Err() == nil; n += 2 {
+			for n, pace := i, time.Tick(20*time.Millisecond); ctx.Err() == nil; n += 2 {
+				<-pace
 				call, end := context.WithTimeout(withKeyspace(ctx, name), 5*time.Second)
 				_, err := cl.Put(call, fmt.Sprintf("k%03d/%d", n%ranges, n), "v")
 				end()

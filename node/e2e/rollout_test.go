@@ -30,7 +30,7 @@ var (
 
 // needQuietMachine skips a test that fails if any request of several minutes takes a second, as it may beside the tests of other packages.
 func needQuietMachine(t *testing.T) {
-	if !*rollouts {
+	if !*rollouts && world == nil {
 		t.Skip("run it with make test-rollouts")
 	}
 }
@@ -197,7 +197,11 @@ func TestRolloutsOfDatabaseUnderLoad(t *testing.T) {
 	needQuietMachine(t)
 	c := startDatabase(t, "orders", "orders", "orders", "orders", "orders")
 	c.wantOutput("exit 0", "shard-group create orders --shards 30 --wait")
-	load := c.databaseTraffic("orders", 40)
+	clients := 40
+	if world != nil {
+		clients = 8 // enough for the gates to measure; load takes no virtual time, but much CPU
+	}
+	load := c.databaseTraffic("orders", clients)
 
 	c.setConfig("orders", "commit_delay: 400ms")
 	c.roll(`(?s)state +failed.*its former latency.*rolled back`, "config rollout orders --settle 5s --bake 6s --max-slowdown 3")

@@ -19,6 +19,9 @@ import (
 )
 
 var buildShardKV = sync.OnceValues(func() ([]byte, error) {
+	if world != nil {
+		return nil, nil // every simulated machine has it
+	}
 	build := exec.Command("go", "build", "-o", shardKV(), "github.com/cairndb/cairn/cmd/shardkv")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	return build.CombinedOutput()

@@ -1,0 +1,134 @@
+package e2e
+
+import (
+	"flag"
+	"fmt"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/cairndb/cairn/linearizability/virtual"
+)
+
+var (
+	allReal = flag.Bool("real", false, "run all tests with real processes, instead of most in virtual time")
+	seed    = flag.Uint64("seed", 1, "the seed of the tests in virtual time")
+)
+
+// needReal lists the tests that cannot run in virtual time, with what they need.
+var needReal = map[string]string{
+	"TestAlertsHaveRunbooksAndTests":                "the files of this repository",
+	"TestConfigFiles":                               "a shell",
+	"TestForcedRestartOfSupervisedNode":             "a shell",
+	"TestFullDisk":                                  "a file system of Linux",
+	"TestIdleConnectionsLeaveFilesForStoreAndPeers": "the limit of open files",
+	"TestLargeValuesAndSlowDisk":                    "the memory of a process",
+	"TestMixedStoreFormats":                         "a second binary",
+	"TestMonitoring":                                "Prometheus",
+	"TestNodeOutlivesTheReaderOfItsLog":             "SIGPIPE",
+	"TestNodeSurvivesHangup":                        "the signals of Linux",
+	"TestNodeWithFullLogPipe":                       "a pipe of Linux",
+	"TestReleasedClusterKeepsWorking":               "the last release",
+	"TestReleasedCommandsExist":                     "the last release",
+	"TestReleasedRoutesExist":                       "the last release",
+	"TestSecureCluster":                             "a shell, and etcdctl",
+	"TestStoreOfPreviousVersionOpens":               "the previous version",
+	"TestUpgradeByRolloutUnderLoad":                 "the previous version",
+	"TestUpgradeFromPreviousVersionUnderLoad":       "the previous version",
+}
+
+var (
+	binary string         // the path of cairn
+	world  *virtual.World // nil in real time
+)
+
+func TestMain(m *testing.M) {
+	flag.Parse()
+	run := runInRealTime
+	if virtual.Available() {
+		run = runInVirtualTime
+	}
+	code, err := run(m)
+	if err != nil {
+		panic(err)
+	}
+	os.Exit(code)
+}
+
+// runInRealTime builds cairn, and runs the selected tests. By default, those are TestInVirtualTime and needReal.
+func runInRealTime(m *testing.M) (code int, err error) {
+	if flag.Lookup("test.list").Value.String() != "" {
+		return m.Run(), nil
+	}
+	if selected := flag.Lookup("test.run").Value; selected.String() == "" && !*allReal {
+		names := append(slices.Collect(maps.Keys(needReal)), "TestInVirtualTime")
+		if err := selected.Set("^(" + strings.Join(names, "|") + ")$"); err != nil {
+			return 0, err
+		}
+	}
+	dir, err := os.MkdirTemp("", "cairn-e2e-")
+	if err != nil {
+		return 0, err
+	}
+	defer os.RemoveAll(dir)
+	binary = filepath.Join(dir, "cairn")
+	build := exec.Command("go", "build", "-o", binary, "github.com/cairndb/cairn/cmd/cairn")
+	build.Env = append(os.Environ(), "CGO_ENABLED=0")
+	if out, err := build.CombinedOutput(); err != nil {
+		return 0, fmt.Errorf("building the binary: %w\n%s", err, out)
+	}
+	return m.Run(), nil
+}
+
+// runInVirtualTime runs the selected test as the first process of a simulation, which writes its log to descriptor 3.
+func runInVirtualTime(m *testing.M) (code int, err error) {
+	go virtual.EnforceLimits(1)
+	err = virtual.Run(*seed, os.NewFile(3, "log"), func(w *virtual.World) {
+		w.Calm()
+		world, binary = w, filepath.Join(virtual.BinDir, "cairn")
+		code = m.Run()
+		for _, stacks := range w.Leaks() {
+			fmt.Println("goroutines are left after a graceful stop of", stacks)
+			code = 1
+		}
+	})
+	return code, err
+}
+
+// TestInVirtualTime runs the other tests of this package on simulated machines, each in a separate process. There, a
+// wait costs nothing, and the result depends only on -seed, however busy this machine is.
+func TestInVirtualTime(t *testing.T) {
+	if *allReal {
+		t.Skip("-real is set")
+	}
+	root, err := filepath.Abs("../..")
+	mustDo(t, err)
+	dir := t.TempDir()
+	tests := filepath.Join(dir, "e2e.test")
+	mustDo(t, virtual.Build(t.Context(), root, dir, nil, "test", "-c", "-vet=off", "-o", tests, "./node/e2e"))
+	names, err := exec.Command(os.Args[0], "-test.list", "^Test").Output()
+	mustDo(t, err)
+	mustDo(t, os.MkdirAll(filepath.Join(root, "out", "e2e"), 0o755))
+	for name := range strings.FieldsSeq(string(names)) {
+		if name == t.Name() || needReal[name] != "" {
+			continue
+		}
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			log, err := os.Create(filepath.Join(root, "out", "e2e", name+".log"))
+			mustDo(t, err)
+			defer log.Close()
+			cmd := exec.CommandContext(t.Context(), tests, "-test.v", "-test.run", "^"+name+"$", fmt.Sprint("-seed=", *seed))
+			cmd.Env, cmd.ExtraFiles = virtual.Environ(), []*os.File{log}
+			out, err := cmd.CombinedOutput()
+			if err != nil || !strings.Contains(string(out), "--- PASS: "+name) {
+				t.Fatalf("seed %d: %v\n%s\nThe log of all processes is %s", *seed, err, out, log.Name())
+			}
+			mustDo(t, os.Remove(log.Name()))
+		})
+	}
+}
