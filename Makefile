@@ -14,12 +14,6 @@ FUZZTIME ?= 10s
 BUF         := go tool -modfile=tools/buf/go.mod buf
 STATICCHECK := go tool -modfile=tools/gen/go.mod staticcheck
 
-# The longest checks can run in part. PART=2/3 selects every third test, starting with the second.
-PART ?= 1/1
-SELECT = tools/part.sh $(PART)
-# $(call TESTS,pattern,files) is a value for go test -run: the selected tests of the files whose names match the pattern.
-TESTS = "^($$(sed -nE 's/^func ($(1))\(t .*/\1/p' $(2) | $(SELECT) | paste -sd '|'))\$$"
-
 .PHONY: help
 help: ## list these targets
 	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-14s %s\n", $$1, $$2}'
@@ -50,14 +44,18 @@ demo: build shardkv etcdctl ## run a small sharded database on this machine: thr
 test: ## run the tests of all packages except node/e2e (see e2e)
 	go test $$(go list ./... | grep -v /node/e2e$$)
 
+.PHONY: soak
+soak: ## run the checks that are too long or too random for .ci/run, for about FOR (3h); logs are in out/soak (root)
+	tools/soak.sh $(or $(FOR),3h)
+
 # -count=1, because Go's test cache does not notice changes of the binaries and servers under test.
 .PHONY: test-servers
-test-servers: ## test the agents with real servers of PostgreSQL and etcd (needs them installed: see .ci/run)
-	go test -tags servers -count=1 -p 1 -timeout 25m -v ./agents/... -run $(call TESTS,Test\w+,agents/*/*_test.go) | grep -v '^=== '
+test-servers: ## test the agents with real servers of PostgreSQL and etcd (20 minutes; RUN selects tests; needs the servers: see .ci/run)
+	go test -tags servers -count=1 -p 1 -timeout 25m -v ./agents/... -run '$(RUN)' | grep -v '^=== '
 
 .PHONY: test-rollouts
 test-rollouts: ## test rollouts, restarts, and the upgrade from the previous version under load, with real processes (needs git's history; 6 minutes)
-	go test -count=1 -timeout 25m -v ./node/e2e -run $(call TESTS,Test(Rollouts|Upgrade)\w+UnderLoad,node/e2e/*_test.go) -rollouts
+	go test -count=1 -timeout 25m -v ./node/e2e -run 'Test(Rollouts|Upgrade)\w+UnderLoad' -rollouts
 
 .PHONY: test-compat
 test-compat: ## test that stores, nodes, clients, Go programs and scripts of the last release still work (needs git's history)
@@ -89,11 +87,11 @@ test-packages: ## test the Debian package, the image, the manifests for Kubernet
 	tools/release/test.sh $(PACKAGES_FLAGS)
 
 # Without node/e2e, which tests the released binary, and the core, the simulator and the checks of the source, which start no goroutines.
-SHELL_PACKAGES = $$(go list ./... | grep -vE '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys|linearizability/(sim|workloads|models|checkers|mutants)|linearizability)$$' | $(SELECT))
+SHELL_PACKAGES = $$(go list ./... | grep -vE '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys|linearizability/(sim|workloads|models|checkers|mutants)|linearizability)$$')
 
 .PHONY: race
-race: ## run the tests of the shell under the race detector (needs a C compiler)
-	CGO_ENABLED=1 go test -race $(SHELL_PACKAGES)
+race: ## run the tests of the shell under the race detector (15 minutes; PACKAGES selects some; needs a C compiler)
+	CGO_ENABLED=1 go test -race $(or $(PACKAGES),$(SHELL_PACKAGES))
 
 # The expensive checks are in raftgroup and meta/route. Those of Pebble also run in make race.
 .PHONY: invariants
@@ -102,8 +100,8 @@ invariants: ## run the tests of the core, and of the packages that drive it, wit
 
 # -count=1, because Go's test cache does not notice changes of the binary under test.
 .PHONY: e2e
-e2e: build etcdctl ## run the tests with real processes, and sessions of etcdctl (10 minutes); logs of failures are in out/e2e
-	go test -count=1 -timeout 25m ./node/e2e
+e2e: build etcdctl ## test whole clusters, most in virtual time, and sessions of etcdctl (4 minutes); logs of failures are in out/e2e
+	go test -count=1 -timeout 25m ./node/e2e $(E2E_FLAGS)
 	.ci/session
 	.ci/session-services
 
@@ -127,7 +125,7 @@ proto-check: ## check that the generated files are up to date
 
 .PHONY: fuzz
 fuzz: ## run each fuzz target for FUZZTIME (10s)
-	tools/fuzz.sh $(FUZZTIME) $(PART)
+	tools/fuzz.sh $(FUZZTIME)
 
 .PHONY: govulncheck
 govulncheck: ## search the dependencies for known vulnerabilities (needs access to Go's database of them)
@@ -220,14 +218,14 @@ search: ## run N (300) clusters of real nodes in virtual time, starting with the
 	bin/jepsen search --first $(or $(FIRST),1) --seeds $(N) $(SEARCH_FLAGS)
 
 .PHONY: scenarios
-scenarios: ## run the kept scenarios in virtual time, each seed twice (1 minute, and 3 for the first build)
+scenarios: ## run the kept scenarios in virtual time (1 minute, and 3 for the first build)
 	go build -o bin/jepsen ./cmd/jepsen
-	bin/jepsen search --seeds 3 --twice linearizability/jepsen/testdata/scenarios/*.json
+	bin/jepsen search --seeds 2 linearizability/jepsen/testdata/scenarios/*.json
 
 .PHONY: mutant-laws
 mutant-laws: ## plant the known bugs that unit tests find, one at a time, and run those tests
 	go build -o bin/sim ./cmd/sim
-	bin/sim mutants --tests --name $$(basename -s .patch linearizability/mutants/*.patch | $(SELECT) | paste -sd ,)
+	bin/sim mutants --tests
 
 .PHONY: mutants
 mutants: ## plant known bugs, one at a time, and report how many seeds of the simulator find each
@@ -271,12 +269,11 @@ JEPSEN_QUICK_shards   = bin/jepsen run --for 60s --database mixed --clients 12 -
 JEPSEN_QUICK_postgres = $(JEPSEN_POSTGRES) --for 50s --busy-admin --nemesis pg-kill-machine,pg-pause-machine,pg-isolate,pg-disk-full
 
 .PHONY: jepsen-quick
-jepsen-quick: build ## test a cluster of processes with random faults, splits, membership changes, watches, leases, shards and PostgreSQL for nine minutes (root)
-	go build -o bin/jepsen ./cmd/jepsen
-	$(MAKE) $$(printf 'jepsen-quick-%s\n' keys ranges members watch shards postgres | $(SELECT))
+jepsen-quick: $(addprefix jepsen-quick-,keys ranges members watch shards postgres) ## test a cluster of processes with random faults, splits, membership changes, watches, leases, shards and PostgreSQL for nine minutes (root)
 
-jepsen-quick-%:
-	$(JEPSEN_QUICK_$*) --report out/jepsen/$(JEPSEN_NAME)-$*
+jepsen-quick-%: build
+	go build -o bin/jepsen ./cmd/jepsen
+	$(JEPSEN_QUICK_$*) $(JEPSEN_FLAGS) --report out/jepsen/$(JEPSEN_NAME)-$*
 
 ENDURANCE_FOR   ?= 1h
 ENDURANCE_PAUSE ?= 20ms

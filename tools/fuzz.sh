@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs every fuzz target of the module for the given time, one after the other, because go test accepts only one. A second argument selects a part of them.
+# Runs every fuzz target of the module for the given time, one after the other, because go test accepts only one.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 time=${1:?missing time for each target, such as 10s}
@@ -7,7 +7,7 @@ time=${1:?missing time for each target, such as 10s}
 # Not go test -list, which links the tests of every package.
 targets=$(go list -f '{{.Dir}}' ./... | while read -r dir; do
 	find "$dir" -maxdepth 1 -name '*_test.go' -exec sed -n "s|^func \(Fuzz[^(]*\)(.*|$dir \1|p" {} +
-done | tools/part.sh "${2:-1/1}")
+done)
 if [ -z "$targets" ]; then
 	echo "no fuzz target found" >&2
 	exit 1

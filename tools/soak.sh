@@ -1,0 +1,53 @@
+#!/usr/bin/env bash
+# Runs the checks that are too long or too random for .ci/run, for about the given time, such as 90m or 3h.
+#
+# The long checks get up to two thirds of the time, in a random order, and a search with fresh seeds gets the rest.
+# A failure does not end the run. The last lines list what has passed, what has failed, and what did not fit.
+set -uo pipefail
+cd "$(dirname "$0")/.."
+
+if ! [[ ${1:-} =~ ^([1-9][0-9]*)([mh])$ ]]; then
+	echo "invalid duration \"${1:-}\": write minutes or hours, such as 90m or 3h" >&2
+	exit 2
+fi
+length=$((BASH_REMATCH[1] * 60))
+[ "${BASH_REMATCH[2]}" = m ] || length=$((length * 60))
+
+seed=$(date +%s) logs=out/soak summary='' status=0
+export GOFLAGS="${GOFLAGS:-} -count=1"
+mkdir -p $logs
+
+# check NAME ARGUMENT... runs make with the arguments, and keeps its output.
+check() {
+	local name=$1 began=$SECONDS verdict=ok
+	shift
+	echo "== $name: make $* >$logs/$name.log"
+	make "$@" >"$logs/$name.log" 2>&1 </dev/null || verdict=FAILED status=1
+	[ $verdict = FAILED ] || ! grep -q SKIPPED "$logs/$name.log" || verdict='ok, but parts were skipped'
+	summary+="$name: $verdict, $((SECONDS - began))s"$'\n'
+}
+
+while read -r name arguments; do
+	if ((SECONDS < length * 2 / 3)); then
+		check "$name" $arguments
+	else
+		summary+="$name: NOT RUN, for lack of time"$'\n'
+	fi
+done < <(shuf <<END
+test test
+e2e-real e2e E2E_FLAGS=-real
+e2e-virtual e2e E2E_FLAGS=-seed=$seed
+invariants invariants
+mutants mutant-laws
+race race
+fuzz fuzz FUZZTIME=5s
+sim sim-many N=3000 FIRST=$seed
+rollouts test-rollouts
+servers test-servers
+failover bench-postgres POSTGRES_FLAGS=-quick
+jepsen jepsen-quick
+END
+)
+check search search FIRST="$seed" N=0 SEARCH_FLAGS="--keep-going --for $((length > SECONDS ? length - SECONDS : 1))s"
+printf '\n%s' "$summary"
+exit $status
