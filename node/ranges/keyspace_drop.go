@@ -23,18 +23,13 @@ import (
 	"github.com/cairndb/cairn/node/systable"
 )
 
-// drop is what the ranges of one attempt to drop a keyspace share.
-type drop struct {
-	writeTombstone func() error
-	slow           sync.Map // its keys are the nodes that have missed majorityGrace
-}
-
 // Drop deletes a keyspace with all data, and returns the number of its ranges. Active requests to it end with an ambiguous result. Nodes that are down
 // delete their replicas when they return.
 //
-// Such a replica can publish its range in the index again, and a majority of them can elect a leader. So Drop writes a
-// tombstone (see Controller.watchTombstones). A missing record is no reason to delete a range that works,
-// because a recovery of `sys` can lose records.
+// Such a replica can publish its range in the index again, and a majority of them can elect a leader. The index may
+// also lack a range that has just split off or moved. So Drop always writes a tombstone (see
+// Controller.watchTombstones). A missing record is no reason to delete a range that works, because a recovery of `sys`
+// can lose records.
 func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err error) {
 	if err := systable.CheckKeyspaceName(name); err != nil {
 		return 0, err
@@ -44,27 +39,23 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 		return 0, err
 	}
 	ks := base.KeyspaceID(rec.KeyspaceId)
-	gone := map[uint64]bool{}
-	run := &drop{writeTombstone: sync.OnceValue(func() error {
-		var t systable.Txn
-		t.Put(systable.TombstoneKey(ks), []byte(name))
-		_, err := t.Commit(ctx, m.cfg.Cluster)
-		return err
-	})}
-	if err := m.dropIndexed(ctx, ks, gone, run); err != nil {
+	var mark systable.Txn
+	mark.Put(systable.TombstoneKey(ks), []byte(name))
+	if _, err := mark.Commit(ctx, m.cfg.Cluster); err != nil {
+		return 0, err
+	}
+	gone, slow := map[uint64]bool{}, &slowNodes{}
+	if err := m.dropIndexed(ctx, ks, gone, slow); err != nil {
 		return len(gone), err
 	}
 	for first := 0; first < rangeCount(rec.KeyspaceRecord); first += createPage {
 		for _, d := range initialRanges(rec.KeyspaceRecord, first) {
-			if gone[d.RangeId] {
-				continue
-			}
-			if err := m.endReplicas(ctx, d, run); err != nil { // never published, or deleted by an earlier attempt
-				return len(gone), err
+			if !gone[d.RangeId] { // never published, or deleted by an earlier attempt
+				m.endReplicas(ctx, d, slow)
 			}
 		}
 	}
-	if err := m.dropIndexed(ctx, ks, gone, run); err != nil { // those may have been published meanwhile
+	if err := m.dropIndexed(ctx, ks, gone, slow); err != nil { // those may have been published meanwhile
 		return len(gone), err
 	}
 	var t systable.Txn
@@ -78,9 +69,12 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	return len(gone), nil
 }
 
-// dropIndexed deletes the replicas and the index entries of a keyspace until the index lists none, and adds the ranges to gone. An entry stays until the
-// tombstone is written, if one is needed, so that an interrupted drop does not forget it.
-func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone map[uint64]bool, run *drop) error {
+// slowNodes has the nodes that have missed majorityGrace during one drop as its keys.
+type slowNodes = sync.Map
+
+// dropIndexed deletes the replicas and the index entries of a keyspace until the index lists none, and adds the ranges
+// to gone.
+func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone map[uint64]bool, slow *slowNodes) error {
 	for {
 		ds, err := m.indexed(ctx, ks)
 		if err != nil {
@@ -94,9 +88,7 @@ func (m *Keyspaces) dropIndexed(ctx context.Context, ks base.KeyspaceID, gone ma
 		for _, d := range ds {
 			gone[d.RangeId] = true
 			all.Go(func() error {
-				if err := m.endReplicas(ctx, d, run); err != nil {
-					return err
-				}
+				m.endReplicas(ctx, d, slow)
 				return m.unpublish(ctx, d)
 			})
 		}
@@ -128,9 +120,9 @@ func (m *Keyspaces) markDropping(ctx context.Context, name string) (*stored, err
 	}
 }
 
-// endReplicas deletes the replicas of a range on all reachable nodes, and writes the tombstone if any is left. Once
-// the others are too few to elect a leader, it waits at most majorityGrace, and not for a node that was slow before.
-func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, run *drop) error {
+// endReplicas deletes the replicas of a range on all reachable nodes. Once the others are too few to elect a leader, it
+// waits at most majorityGrace, and not for a node that was slow before.
+func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, slow *slowNodes) {
 	calls, cancel := context.WithCancel(ctx)
 	defer cancel()
 	left, answers := map[base.NodeID]error{}, make(chan nodeAnswer, len(d.Replicas))
@@ -141,8 +133,8 @@ func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, 
 	}
 	survives := func() bool { return desc.HasQuorum(d, func(n base.NodeID) bool { return left[n] != nil }) }
 	isAwaited := func(r *metapb.Replica) bool {
-		_, slow := run.slow.Load(base.NodeID(r.NodeId))
-		return left[base.NodeID(r.NodeId)] == errPending && (!slow || survives())
+		_, wasSlow := slow.Load(base.NodeID(r.NodeId))
+		return left[base.NodeID(r.NodeId)] == errPending && (!wasSlow || survives())
 	}
 	var grace <-chan time.Time
 	for slices.ContainsFunc(d.Replicas, isAwaited) {
@@ -155,7 +147,7 @@ func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, 
 		case <-grace:
 			for n, err := range left {
 				if err == errPending {
-					run.slow.Store(n, true)
+					slow.Store(n, true)
 				}
 			}
 		}
@@ -165,10 +157,6 @@ func (m *Keyspaces) endReplicas(ctx context.Context, d *metapb.RangeDescriptor, 
 		m.cfg.Logger.Info("cannot remove a replica of a dropped range now; its node removes it later",
 			"range", desc.Format(d), "node", n, "error", err)
 	}
-	if len(left) > 0 { // even a single replica may still lead, and publish the range again
-		return run.writeTombstone()
-	}
-	return nil
 }
 
 func (m *Keyspaces) unpublish(ctx context.Context, d *metapb.RangeDescriptor) error {

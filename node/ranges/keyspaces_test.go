@@ -566,16 +566,16 @@ func (c nodesDown) RemoveReplica(ctx context.Context, node base.NodeID, d *metap
 	return c.fakeCluster.RemoveReplica(ctx, node, d)
 }
 
-// A single replica that misses the drop may be the leader, and publish its range in the index again.
-func TestDropLeavesTombstoneIfAReplicaIsLeft(t *testing.T) {
-	for first, want := range map[base.NodeID]int{2: 1, 3: 1, 4: 0} {
+// Even if all replicas that the index lists are deleted, a range may be left that has just split off.
+func TestDropAlwaysLeavesTombstone(t *testing.T) {
+	for _, firstDown := range []base.NodeID{2, 3, 4} {
 		f, ctx := newFakeCluster(), t.Context()
-		_, err := f.keyspaces(3).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "orders", ShardGroup: &metapb.ShardGroup{Shards: 1}})
+		_, err := f.keyspaces(3).Create(ctx, &clusterpb.CreateKeyspaceRequest{Name: "orders"})
 		must(t, err)
-		_, err = NewKeyspaces(KeyspacesConfig{Cluster: nodesDown{f, first}}).Drop(ctx, "orders")
+		_, err = NewKeyspaces(KeyspacesConfig{Cluster: nodesDown{f, firstDown}}).Drop(ctx, "orders")
 		must(t, err)
-		if tombstones, err := systable.Tombstones(ctx, f); err != nil || len(tombstones) != want {
-			t.Errorf("%s to n3 are down: got tombstones %v, error %v; want %d", first, tombstones, err, want)
+		if tombstones, err := systable.Tombstones(ctx, f); err != nil || len(tombstones) != 1 {
+			t.Errorf("%s to n3 are down: got tombstones %v, error %v; want one", firstDown, tombstones, err)
 		}
 	}
 }

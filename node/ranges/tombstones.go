@@ -19,7 +19,7 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// A range can survive the drop of its keyspace if one of its replicas was down or cut off. The keyspace then has a
+// A range can survive the drop of its keyspace if a replica was down, or not in the index yet. So the keyspace gets a
 // tombstone in `sys`. The leader of `sys` asks the members to purge such a keyspace, and deletes the tombstone when all
 // of them have confirmed that they hold no replica. So a tombstone stays while any member is down; a node that was
 // removed cannot return. The copy of a shard needs no tombstone: a node deletes each copy whose replica is gone
@@ -192,7 +192,7 @@ func (c *Controller) purgeIndex(ks base.KeyspaceID) (found bool, err error) {
 	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
 	defer cancel()
 	gone := map[uint64]bool{}
-	err = c.keyspaces.dropIndexed(ctx, ks, gone, &drop{writeTombstone: func() error { return nil }})
+	err = c.keyspaces.dropIndexed(ctx, ks, gone, &slowNodes{})
 	return len(gone) > 0, err
 }
 

@@ -23,7 +23,8 @@ func KeyspaceKey(name string) []byte { return []byte(keyspacePrefix + name) }
 // tombstonePrefix is the prefix of the tombstones of keyspaces: dropped/<keyspace id>.
 const tombstonePrefix = "dropped/"
 
-// TombstoneKey returns the key that marks a keyspace as dropped, if some of its ranges may have survived. The value is its name, for operators.
+// TombstoneKey returns the key that marks a keyspace as dropped, while some of its ranges may survive. The value is its
+// name, for operators.
 // It is deleted when no member has a replica of the keyspace.
 func TombstoneKey(ks base.KeyspaceID) []byte {
 	return binary.BigEndian.AppendUint64([]byte(tombstonePrefix), uint64(ks))
