@@ -27,18 +27,7 @@ func startVia(t *testing.T, n int) *cluster {
 		_, err := run(10*time.Second, "init", "--host", addrs[0])
 		return err
 	})
-	c.eventually(60*time.Second, func() error {
-		s, err := c.status(c.procs[0])
-		if err != nil {
-			return err
-		}
-		for _, r := range s.Ranges {
-			if len(r.Replicas) < min(n, 3) || r.Leader.Node == 0 { // how many more, is the policy's
-				return fmt.Errorf("range %d (%s): %d replicas, leader %d", r.ID, r.Keyspace, len(r.Replicas), r.Leader.Node)
-			}
-		}
-		return nil
-	})
+	c.waitReplicated(min(n, 3))
 	c.findEachOther()
 	return c
 }
