@@ -42,18 +42,33 @@ func rollOut(ctx context.Context, c *Cluster, r *base.Rand) error {
 		return err
 	}
 	line := "config rollout " + document + oneOf(r, "", "", " --stages 1", " --ttl 20s")
+	if check := oneOf(r, "", "", healthyPath, illPath); check != "" && c.machines != nil {
+		line, bad = line+" --check http://"+webAddress+check, bad || check == illPath
+	}
 	op, undisturbed, err := c.followRollout(ctx, r, line)
 	switch done := op.GetState() == metapb.OperationState_OPERATION_STATE_DONE; {
 	case err != nil:
 		return err
 	case done && bad:
-		return wrongf("settings that the database refuses were rolled out: %s", opText(op))
+		return wrongf("settings that the database or a check refuses were rolled out: %s", opText(op))
 	case !done && !bad && undisturbed:
 		return fmt.Errorf("%s: %s", line, opText(op))
 	case done && oneIn(r, 4):
 		_, _, _ = c.followRollout(ctx, r, "config rollback "+document) // there may be no earlier version
 	}
-	return c.awaitSettings(ctx, r, document)
+	return errors.Join(c.awaitSettings(ctx, r, document), c.draftSettings(ctx, r, file))
+}
+
+// draftSettings stores a document that no node gets, reads it, and deletes it.
+func (c *Cluster) draftSettings(ctx context.Context, r *base.Rand, file string) error {
+	name := c.newName("draft")
+	read := oneOf(r, "ls", "history "+name, "get "+name)
+	for _, line := range []string{"set " + name + " --file " + file, read, "rm " + name} {
+		if _, err := c.operate(ctx, r, "config %s", line); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // followRollout starts a rollout, and waits for its end. undisturbed is false if it has canceled the rollout.

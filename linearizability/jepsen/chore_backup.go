@@ -67,8 +67,11 @@ func (m *mirror) saveLocally(ctx context.Context, file string) error {
 	c, n := m.c, oneOf(m.r, m.c.Nodes...)
 	hasSys := func() bool {
 		st, err := c.status(ctx, n.Index)
+		if err != nil {
+			return false
+		}
 		sys := descriptorsOf(st, base.KeyspaceSys)
-		return err == nil && len(sys) > 0 && hasReplicaAt(st.Nodes, sys[0], n.ClientAddr)
+		return len(sys) > 0 && hasReplicaAt(st.Nodes, sys[0], n.ClientAddr)
 	}
 	before := hasSys()
 	if _, err := c.operateAt(ctx, n, "snapshot save %s --local", file); err != nil {

@@ -36,14 +36,8 @@ func compete(ctx context.Context, c *Cluster, r *base.Rand) error {
 	if _, err := c.CreateKeyspace(ctx, appKeyspaceName); err != nil {
 		return err
 	}
-	k, errs := &contest{c: c, name: c.newName("lock"), election: oneIn(r, 3)}, make([]error, 3)
-	var all sync.WaitGroup
-	for i := range errs {
-		r := base.NewRand(r.Uint64())
-		all.Go(func() { errs[i] = k.compete(ctx, r) })
-	}
-	all.Wait()
-	return errors.Join(errs...)
+	k := &contest{c: c, name: c.newName("lock"), election: oneIn(r, 3)}
+	return together(r, 3, func(r *base.Rand) error { return k.compete(ctx, r) })
 }
 
 // compete uses several sessions of one client, one after the other, beside one that lasts.
@@ -174,6 +168,7 @@ func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
 				kinds += e.Type.String() + " "
 			}
 			if kinds == "PUT DELETE " { // the lease has expired
+				_, _ = client.MoveLeader(ctx, uint64(1+r.Int63n(zones))) // only the leader of a single keyspace accepts
 				return maintain(ctx, client, oneOf(r, c.Nodes...).ClientAddr)
 			}
 			err = update.Err()
@@ -199,6 +194,29 @@ var httpRequests = []struct{ path, body string }{
 	{"/api/v1/docs", ""}, {"/api/v1/openapi.json", ""}, {"/api/v1/check", "{}"}, {"/api/v1/snapshot", "{}"},
 	{"/v3/kv/range", `{"key": "cHJvYmU="}`}, {"/v3/lease/leases", "{}"}, {"/v3/maintenance/status", "{}"},
 	{"/v3/maintenance/hashkv", "{}"}, {"/v3/cluster/member/list", "{}"},
+}
+
+// eventStreams are the paths that send events for as long as a client reads.
+var eventStreams = []string{"/console/stream", "/api/v1/events"}
+
+// readEvents reads a stream of events for some seconds. The node must send something, and must not end it.
+func readEvents(ctx context.Context, client *http.Client, url string, length time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, length)
+	defer cancel()
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return err
+	}
+	req.Header.Set("Accept", "text/event-stream")
+	resp, err := client.Do(req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	if body, err := io.ReadAll(resp.Body); ctx.Err() == nil || !strings.Contains(string(body), "data: ") {
+		return errors.Join(fmt.Errorf("GET %s: %s: %.200s", url, resp.Status, body), err)
+	}
+	return nil
 }
 
 // useHTTP sends some requests to a node.
@@ -231,5 +249,5 @@ func useHTTP(ctx context.Context, c *Cluster, r *base.Rand) (err error) {
 			return errors.Join(fmt.Errorf("%s %s: %s: %.200s", method, req.URL, resp.Status, body), err)
 		}
 	}
-	return nil
+	return readEvents(ctx, client, origin+oneOf(r, eventStreams...), c.stretch(4*time.Second))
 }

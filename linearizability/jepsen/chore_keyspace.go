@@ -60,20 +60,14 @@ func withMirror(ctx context.Context, c *Cluster, r *base.Rand, single bool, use 
 
 // create creates the keyspace, sometimes with overlapping requests, as the processes of a starting application do.
 func (m *mirror) create(ctx context.Context) error {
-	errs := make([]error, oneOf(m.r, 1, 3))
-	var all sync.WaitGroup
-	for i := range errs {
-		delay := time.Duration(int64(i) * m.r.Int63n(int64(m.c.stretch(30*time.Millisecond))))
-		all.Go(func() {
-			pause(ctx, nil, delay)
-			_, errs[i] = m.client.CreateKeyspace(ctx, m.kv.Name(), !m.sharded)
-			if status.Code(errs[i]) == codes.AlreadyExists {
-				errs[i] = nil
-			}
-		})
-	}
-	all.Wait()
-	return errors.Join(errs...)
+	return together(m.r, oneOf(m.r, 1, 3), func(r *base.Rand) error {
+		pause(ctx, nil, time.Duration(r.Int63n(int64(m.c.stretch(50*time.Millisecond)))))
+		_, err := m.client.CreateKeyspace(ctx, m.kv.Name(), !m.sharded)
+		if status.Code(err) == codes.AlreadyExists {
+			return nil
+		}
+		return err
+	})
 }
 
 func (m *mirror) connect(keyspace string) error {
@@ -145,7 +139,7 @@ func (m *mirror) deletions(gone func(key string, version mirrored) bool) map[str
 	return changes
 }
 
-func (m *mirror) drawKey() string { return string(rune('a' + m.r.Int63n(12))) }
+func drawKey(r *base.Rand) string { return string(rune('a' + r.Int63n(12))) }
 
 func (m *mirror) drawValue() string {
 	if oneIn(m.r, 40) {
@@ -157,7 +151,7 @@ func (m *mirror) drawValue() string {
 // change makes n random changes of keys, leases and ranges.
 func (m *mirror) change(ctx context.Context, n int) error {
 	steps := []func(context.Context) error{
-		m.put, m.put, m.put, m.txn, m.deleteRange, m.grant, m.revoke, m.reshape, m.verify,
+		m.put, m.put, m.put, m.txn, m.deleteRange, m.grant, m.revoke, m.reshape, m.verify, m.readStale,
 	}
 	for range n {
 		if err := oneOf(m.r, steps...)(ctx); err != nil {
@@ -167,20 +161,35 @@ func (m *mirror) change(ctx context.Context, n int) error {
 	return nil
 }
 
-func (m *mirror) put(ctx context.Context) error {
-	key, version := m.drawKey(), mirrored{value: m.drawValue(), lease: oneOf(m.r, append(m.leases, 0)...)}
+// fill makes the keyspace so large that ranges may split by size, and that a deletion needs several log entries.
+func (m *mirror) fill(ctx context.Context) error {
+	for key := 'a'; key < 'h'; key++ {
+		if err := m.putValue(ctx, string(key), m.c.newName(strings.Repeat("large", 140_000))); err != nil {
+			return err
+		}
+	}
+	if err := m.change(ctx, 2); err != nil {
+		return err
+	}
+	return m.deleteSpan(ctx, goclient.Span{Start: "a", End: "h"})
+}
+
+func (m *mirror) put(ctx context.Context) error { return m.putValue(ctx, drawKey(m.r), m.drawValue()) }
+
+func (m *mirror) putValue(ctx context.Context, key, value string) error {
+	version := mirrored{value: value, lease: oneOf(m.r, append(m.leases, 0)...)}
 	return m.write(ctx, "put", map[string]mirrored{key: version}, func() (int64, error) {
 		return m.kv.PutLeased(ctx, key, []byte(version.value), version.lease)
 	})
 }
 
 func (m *mirror) txn(ctx context.Context) error {
-	compared, txn, changes := m.drawKey(), goclient.Txn{}, make(map[string]mirrored)
+	compared, txn, changes := drawKey(m.r), goclient.Txn{}, make(map[string]mirrored)
 	if txn.If = goclient.If(goclient.Absent(compared)); m.keys[compared].value != "" {
 		txn.If = goclient.If(goclient.Present(compared))
 	}
 	for range 3 {
-		changes[m.drawKey()] = mirrored{value: m.c.newName("t"), lease: oneOf(m.r, append(m.leases, 0)...)}
+		changes[drawKey(m.r)] = mirrored{value: m.c.newName("t"), lease: oneOf(m.r, append(m.leases, 0)...)}
 	}
 	for key, version := range changes {
 		txn.Then = append(txn.Then, goclient.PutLeasedOp(key, []byte(version.value), version.lease))
@@ -198,8 +207,11 @@ func (m *mirror) txn(ctx context.Context) error {
 }
 
 func (m *mirror) deleteRange(ctx context.Context) error {
-	start := m.drawKey()
-	span := goclient.Span{Start: start, End: string(rune(int64(start[0]) + 1 + m.r.Int63n(4)))}
+	start := drawKey(m.r)
+	return m.deleteSpan(ctx, goclient.Span{Start: start, End: string(rune(int64(start[0]) + 1 + m.r.Int63n(4)))})
+}
+
+func (m *mirror) deleteSpan(ctx context.Context, span goclient.Span) error {
 	changes := m.deletions(func(key string, _ mirrored) bool { return span.Start <= key && key < span.End })
 	return m.write(ctx, "deletion", changes, func() (int64, error) {
 		deleted, err := m.kv.DeleteRange(ctx, span)
@@ -244,9 +256,9 @@ func (m *mirror) revoke(ctx context.Context) error {
 func (m *mirror) reshape(ctx context.Context) error {
 	switch {
 	case m.sharded && oneIn(m.r, 3):
-		_, _ = m.client.MergeRange(ctx, m.kv.Name(), m.drawKey())
+		_, _ = m.client.MergeRange(ctx, m.kv.Name(), drawKey(m.r))
 	case m.sharded:
-		_, _, _ = m.client.SplitRange(ctx, m.kv.Name(), m.drawKey())
+		_, _, _ = m.client.SplitRange(ctx, m.kv.Name(), drawKey(m.r))
 	default:
 		step := oneOf(m.r, "--sharded --yes", "--single", "--finish --yes")
 		_, err := m.c.operate(ctx, m.r, "keyspace convert %s %s", m.kv.Name(), step)
@@ -257,9 +269,6 @@ func (m *mirror) reshape(ctx context.Context) error {
 
 // verify reads all keys in one of several ways, and compares them with the map.
 func (m *mirror) verify(ctx context.Context) error {
-	if oneIn(m.r, 4) && m.written > 0 {
-		return m.readStale(ctx)
-	}
 	return m.try(ctx, "read", func() error { return m.compare(ctx, m.kv) })
 }
 
@@ -300,7 +309,7 @@ func (m *mirror) compare(ctx context.Context, kv goclient.KV) error {
 // readStale reads from any replica, at a revision that the cluster has returned. Only a fault keeps a replica behind.
 func (m *mirror) readStale(ctx context.Context) error {
 	pause(ctx, nil, m.c.stretch(time.Second))
-	_, err := m.kv.GetRange(ctx, goclient.Query{Span: goclient.Key(m.drawKey()), Revision: m.written, Stale: true})
+	_, err := m.kv.GetRange(ctx, goclient.Query{Span: goclient.Key(drawKey(m.r)), Revision: m.written, Stale: true})
 	return err
 }
 
@@ -355,7 +364,10 @@ func liveKeyspace(ctx context.Context, c *Cluster, r *base.Rand) error {
 		watching, stop := context.WithCancel(ctx)
 		ended, slowness := make(chan error, 1), oneOf(r, 0, 300*time.Millisecond)
 		go func() { ended <- m.follow(watching, start+1, slowness) }()
-		if err = m.change(ctx, 30); err == nil {
+		if err = m.change(ctx, 30); err == nil && oneIn(r, 8) {
+			err = m.fill(ctx)
+		}
+		if err == nil {
 			err = m.endLife(ctx, start+1, ended)
 		}
 		stop()

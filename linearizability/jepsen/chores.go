@@ -34,6 +34,8 @@ func AllChores() []Chore {
 		{Name: "backup", About: "saves snapshots, and restores them into new clusters", Do: backUp},
 		{Name: "sessions", About: "competes for locks and leaderships, with the Go client", Do: compete},
 		{Name: "etcd", About: "uses watches, leases, locks and maintenance with etcd's client", Do: useEtcdClient},
+		{Name: "leases", About: "grants, uses and revokes many leases over several ranges", Do: churnLeases},
+		{Name: "services", About: "competes through etcd's Lock and Election services", Do: useServices},
 		{Name: "http", About: "uses the health checks, the metrics, the REST API and etcd's gateway", Do: useHTTP},
 		{Name: "config", About: "rolls settings out and back, and cancels that", Do: rollOut},
 		{Name: "users", About: "grants and revokes roles, certificates and passwords", Needs: secure, Do: manageUsers},

@@ -41,8 +41,11 @@ type Round struct {
 	Hurried bool `json:"hurried,omitempty"`
 }
 
-// collectorAddress is where nodes send their traces, which are discarded.
-const collectorAddress = "10.0.255.1:4318"
+// The harness has a web server. It discards the traces of nodes, and answers the checks of rollouts.
+const (
+	webAddress           = "10.0.255.1:4318"
+	healthyPath, illPath = "/healthy", "/ill"
+)
 
 // Draw returns the scenario of a seed. If nodes is 0, it draws their number, too. Each scenario uses only some of the
 // nemeses, workloads and chores, so that no feature always hides another (Groce et al., Swarm Testing, 2012).
@@ -66,7 +69,7 @@ func Draw(seed uint64, nodes int) Scenario {
 	}
 	s.drawFlags(r)
 	s.Chores = s.drawChores(r, AllChores(), 1+r.Int63n(3))
-	s.Finale = s.drawChores(r, AllChores(), 3)
+	s.Finale = s.drawChores(r, AllChores(), 2)
 	s.Finale = slices.DeleteFunc(s.Finale, func(name string) bool { return slices.Contains(s.Chores, name) })
 	s.Finale = append(s.Finale, s.drawChores(r, AllFinales(), r.Int63n(2))...)
 	s.drawRounds(r)
@@ -84,7 +87,7 @@ func some[T any](r *base.Rand, of []T, n int64) (out []T) {
 
 func (s *Scenario) drawFlags(r *base.Rand) {
 	flags := []string{
-		"--log-level=debug", "--otlp-endpoint=http://" + collectorAddress, "--watch-progress-notify-interval=1s",
+		"--log-level=debug", "--otlp-endpoint=http://" + webAddress, "--watch-progress-notify-interval=1s",
 		"--support-duration=1s", "--quota-backend-bytes=8000000000", "--attribute=ssd",
 	}
 	// The checkers of other workloads must know where ranges split, and which revisions are compacted.
@@ -224,12 +227,14 @@ func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) 
 	if err != nil {
 		return nil, err
 	}
-	collector, err := net.Listen("tcp", collectorAddress)
+	web, err := net.Listen("tcp", webAddress)
 	if err != nil {
 		return nil, err
 	}
-	go http.Serve(collector, http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
-		_, _ = io.Copy(io.Discard, r.Body)
+	go http.Serve(web, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if _, _ = io.Copy(io.Discard, r.Body); r.URL.Path == illPath {
+			w.WriteHeader(http.StatusServiceUnavailable)
+		}
 	}))
 	ctx := context.Background()
 	logger.Info("scenario started", "timing", w)

@@ -1,0 +1,201 @@
+package jepsen
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/cairndb/cairn/api/electionpb"
+	"github.com/cairndb/cairn/api/lockpb"
+	goclient "github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// together calls do in n goroutines, each with its own random numbers.
+func together(r *base.Rand, n int, do func(r *base.Rand) error) error {
+	errs := make([]error, n)
+	var all sync.WaitGroup
+	for i := range errs {
+		r := base.NewRand(r.Uint64())
+		all.Go(func() { errs[i] = do(r) })
+	}
+	all.Wait()
+	return errors.Join(errs...)
+}
+
+// churnLeases lets many clients grant, use and revoke leases at the same time, in a keyspace with several ranges.
+func churnLeases(ctx context.Context, c *Cluster, r *base.Rand) error {
+	return withMirror(ctx, c, r, false, func(m *mirror) error {
+		for _, key := range some(r, []string{"c", "e", "g", "j"}, 1+r.Int63n(3)) {
+			if _, _, err := m.client.SplitRange(ctx, m.kv.Name(), key); err != nil {
+				return err
+			}
+		}
+		return together(r, 8, func(r *base.Rand) (err error) {
+			for turn := 0; turn < 4 && err == nil; turn++ {
+				err = m.liveLease(ctx, r)
+			}
+			return err
+		})
+	})
+}
+
+// liveLease attaches keys to a new lease, and revokes it. No read may see only some of the keys go.
+func (m *mirror) liveLease(ctx context.Context, r *base.Rand) error {
+	lease, err := m.kv.Grant(ctx, mirrorTTL)
+	if err != nil {
+		return err
+	}
+	var reads []*pb.RequestOp
+	for range 1 + r.Int63n(3) {
+		key := m.c.newName(drawKey(r))
+		put := func() error { return onlyError(m.kv.PutLeased(ctx, key, nil, lease.ID)) }
+		if err := m.try(ctx, "put", put); err != nil {
+			return err
+		}
+		reads = append(reads, goclient.GetOp(key))
+	}
+	count := func() (found int, err error) {
+		result, err := m.kv.Txn(ctx, goclient.Txn{Then: reads})
+		for i := 0; err == nil && i < len(reads); i++ {
+			found += len(result.Responses[i].GetResponseRange().GetKvs())
+		}
+		return found, err
+	}
+	revoked := make(chan error, 1)
+	go func() { revoked <- m.kv.Revoke(ctx, lease.ID) }()
+	during, errDuring := count()
+	if err := errors.Join(errDuring, <-revoked); err != nil {
+		return err
+	}
+	after, err := count()
+	if during != 0 && during != len(reads) || after != 0 {
+		return wrongf("of the %d keys of lease %x in %s, a read finds %d during its revocation, and %d after it",
+			len(reads), lease.ID, m.kv.Name(), during, after)
+	}
+	return err
+}
+
+// servedLock is a lock of etcd's Lock service, or a leadership of its Election service.
+type servedLock struct {
+	c      *Cluster
+	client *clientv3.Client
+	name   []byte
+
+	mu    sync.Mutex
+	held  bool
+	token int64 // of the last owner
+}
+
+// useServices lets impatient clients take turns with a servedLock. Their leases outlast the chore.
+func useServices(ctx context.Context, c *Cluster, r *base.Rand) error {
+	ctx, cancel := c.withTimeout(ctx, watchTimeout)
+	defer cancel()
+	return withMirror(ctx, c, r, oneIn(r, 2), func(m *mirror) error {
+		client, err := c.newEtcdClient(m.kv.Name(), clientv3.Config{})
+		if err != nil {
+			return err
+		}
+		defer client.Close()
+		l := &servedLock{c: c, client: client, name: []byte("lock")}
+		turn := oneOf(r, l.lock, l.lead)
+		return together(r, 3, func(r *base.Rand) error {
+			lease, err := client.Grant(ctx, int64(mirrorTTL.Seconds()))
+			for i := 0; i < 3 && err == nil; i++ {
+				err = turn(ctx, r, int64(lease.ID))
+			}
+			return err
+		})
+	})
+}
+
+// insist repeats a call, which it often gives up on too early, until it succeeds.
+func (l *servedLock) insist(ctx context.Context, r *base.Rand, call func(context.Context) error) error {
+	return eventually(ctx, func(ctx context.Context) error {
+		ctx, cancel := l.c.withTimeout(ctx, 4*time.Millisecond<<r.Int63n(12))
+		defer cancel()
+		return call(ctx)
+	})
+}
+
+// hold checks that the caller is the only owner, for a while.
+func (l *servedLock) hold(ctx context.Context, r *base.Rand, token int64) error {
+	l.mu.Lock()
+	held, previous := l.held, l.token
+	l.held, l.token = true, token
+	l.mu.Unlock()
+	if held || token <= previous {
+		return wrongf("an owner has token %d, the previous one has %d, and still holds it: %t", token, previous, held)
+	}
+	pause(ctx, nil, time.Millisecond<<r.Int63n(10))
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.held = false
+	return nil
+}
+
+func (l *servedLock) lock(ctx context.Context, r *base.Rand, lease int64) error {
+	service := lockpb.NewLockClient(l.client.ActiveConnection())
+	var got *lockpb.LockResponse
+	err := l.insist(ctx, r, func(ctx context.Context) (err error) {
+		got, err = service.Lock(ctx, &lockpb.LockRequest{Name: l.name, Lease: lease})
+		return err
+	})
+	if err == nil {
+		err = l.hold(ctx, r, got.Rev)
+	}
+	if err != nil {
+		return err
+	}
+	return l.insist(ctx, r, func(ctx context.Context) error {
+		return onlyError(service.Unlock(ctx, &lockpb.UnlockRequest{Key: got.Key, Rev: got.Rev}))
+	})
+}
+
+func (l *servedLock) lead(ctx context.Context, r *base.Rand, lease int64) error {
+	service := electionpb.NewElectionClient(l.client.ActiveConnection())
+	var got *electionpb.CampaignResponse
+	err := l.insist(ctx, r, func(ctx context.Context) (err error) {
+		got, err = service.Campaign(ctx, &electionpb.CampaignRequest{Name: l.name, Lease: lease})
+		return err
+	})
+	if err == nil {
+		err = errors.Join(l.hold(ctx, r, got.Leader.Rev), l.proclaim(ctx, service, got.Leader))
+	}
+	if err != nil {
+		return err
+	}
+	return l.insist(ctx, r, func(ctx context.Context) error {
+		return onlyError(service.Resign(ctx, &electionpb.ResignRequest{Leader: got.Leader}))
+	})
+}
+
+// proclaim publishes a value as the leader. Those who ask or observe must get that leader.
+func (l *servedLock) proclaim(ctx context.Context, s electionpb.ElectionClient, leader *electionpb.LeaderKey) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	question, value := &electionpb.LeaderRequest{Name: l.name}, []byte(l.c.newName("value"))
+	observed, err := s.Observe(ctx, question)
+	if err != nil {
+		return err
+	}
+	if _, err := s.Proclaim(ctx, &electionpb.ProclaimRequest{Leader: leader, Value: value}); err != nil {
+		return err
+	}
+	check := func(answer *electionpb.LeaderResponse, err error) (current bool, _ error) {
+		if err == nil && answer.Kv.CreateRevision != leader.Rev {
+			err = wrongf("the leader has token %d, but the election names %v", leader.Rev, answer.Kv)
+		}
+		return bytes.Equal(answer.GetKv().GetValue(), value), err
+	}
+	_, err = check(s.Leader(ctx, question))
+	for current := false; err == nil && !current; {
+		current, err = check(observed.Recv())
+	}
+	return err
+}
