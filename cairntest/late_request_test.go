@@ -130,6 +130,23 @@ func TestLateDeletionKeepsLockOfRetry(t *testing.T) {
 	})
 }
 
+// An Unlock whose context has ended may not even start to delete the key.
+func TestLockAfterCanceledUnlockGetsNewToken(t *testing.T) {
+	ctx := testContext(t)
+	c, _ := startWithDelayer(t)
+	s := mustSession(t, ctx, c)
+	canceled, cancel := context.WithCancel(ctx)
+	cancel()
+	for previous, i := int64(0), 0; i < 20; i++ {
+		m := s.Mutex("m")
+		token, err := m.Lock(ctx)
+		if err != nil || token <= previous {
+			t.Fatalf("got token %d, error %v; want a token above %d", token, err, previous)
+		}
+		previous, _ = token, m.Unlock(canceled)
+	}
+}
+
 // The Mutex has the token of its previous Lock, and never learns the new one.
 func TestFailedLockDeletesKeyWithUnknownToken(t *testing.T) {
 	ctx := testContext(t)

@@ -108,7 +108,7 @@ func (c *contender) enter(ctx context.Context, qk *queueKey, value []byte) (firs
 		return false, err
 	}
 	defer qk.unlock()
-	if qk.deleting {
+	if qk.deleting.Load() {
 		if err := c.remove(ctx, qk); err != nil {
 			return false, err
 		}
@@ -194,11 +194,11 @@ func (c *contender) leave(ctx context.Context) (err error) {
 		}
 	}()
 	if err := qk.lock(ctx); err != nil {
-		c.s.release(c)
+		c.s.release(c, true)
 		return err
 	}
 	defer qk.unlock()
-	defer c.s.release(c) // before the next contender checks whether it is the last one
+	defer c.s.release(c, false) // before the next contender checks whether it is the last one
 	if c.s.shared(qk, c) {
 		return nil
 	}
@@ -208,7 +208,7 @@ func (c *contender) leave(ctx context.Context) (err error) {
 // remove deletes the session's key, and records whether that failed. The caller has locked qk.
 func (c *contender) remove(ctx context.Context, qk *queueKey) error {
 	err := c.s.kv.c.repeat(ctx, c.deleteKey)
-	qk.deleting = err != nil
+	qk.deleting.Store(err != nil)
 	return err
 }
 

@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"sync/atomic"
 
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -12,9 +13,9 @@ type queueKey struct {
 	claims map[*contender]struct{} // contenders that wait for or hold ownership; guarded by Session.mu
 	busy   chan struct{}           // capacity 1: full while a contender creates or deletes the key
 
-	// deleting is set if a deletion has failed, and may still take effect. No contender may use the key until another deletion has succeeded. Only
-	// a contender that has a claim and holds the key's lock writes it.
-	deleting bool
+	// deleting is set if a deletion has failed, and may still take effect. No contender may use the key until another
+	// deletion has succeeded.
+	deleting atomic.Bool
 }
 
 // lock excludes other contenders from creating or deleting the key.
@@ -47,6 +48,11 @@ func (s *Session) claim(c *contender) (qk *queueKey, before bool) {
 func (s *Session) shared(qk *queueKey, c *contender) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	return qk.neededBesides(c)
+}
+
+// neededBesides is Session.shared for a caller that holds Session.mu.
+func (qk *queueKey) neededBesides(c *contender) bool {
 	for other := range qk.claims {
 		if other != c && !other.sweeper {
 			return true
@@ -55,12 +61,15 @@ func (s *Session) shared(qk *queueKey, c *contender) bool {
 	return false
 }
 
-// release removes a contender.
-func (s *Session) release(c *contender) {
+// release removes a contender. If it has given up before it could delete the key, that counts as a failed deletion.
+func (s *Session) release(c *contender, gaveUp bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	qk := s.queued[c.prefix]
-	if delete(qk.claims, c); len(qk.claims) == 0 && !qk.deleting {
+	if gaveUp && !c.sweeper && !qk.neededBesides(c) {
+		qk.deleting.Store(true)
+	}
+	if delete(qk.claims, c); len(qk.claims) == 0 && !qk.deleting.Load() {
 		delete(s.queued, c.prefix)
 	}
 }
