@@ -219,6 +219,7 @@ type Replica struct {
 	LastIndex           uint64                  `protobuf:"varint,4,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"` // of the log
 	LastTerm            uint64                  `protobuf:"varint,5,opt,name=last_term,json=lastTerm,proto3" json:"last_term,omitempty"`
 	LastWriteUnixMicros int64                   `protobuf:"varint,6,opt,name=last_write_unix_micros,json=lastWriteUnixMicros,proto3" json:"last_write_unix_micros,omitempty"` // time of the newest command in the log; 0: unknown
+	Changing            bool                    `protobuf:"varint,7,opt,name=changing,proto3" json:"changing,omitempty"`                                                      // the log has a change of the replicas that is not applied yet
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -293,6 +294,13 @@ func (x *Replica) GetLastWriteUnixMicros() int64 {
 		return x.LastWriteUnixMicros
 	}
 	return 0
+}
+
+func (x *Replica) GetChanging() bool {
+	if x != nil {
+		return x.Changing
+	}
+	return false
 }
 
 type SnapshotRequest struct {
@@ -548,7 +556,7 @@ const file_api_recoverypb_recovery_proto_rawDesc = "" +
 	"\x05nodes\x18\x04 \x03(\v2\x19.cairn.meta.v1.NodeRecordR\x05nodes\x126\n" +
 	"\breplicas\x18\x05 \x03(\v2\x1a.cairn.recovery.v1.ReplicaR\breplicas\x128\n" +
 	"\aindexed\x18\x06 \x03(\v2\x1e.cairn.meta.v1.RangeDescriptorR\aindexed\x12;\n" +
-	"\tkeyspaces\x18\a \x03(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\tkeyspaces\"\xfe\x01\n" +
+	"\tkeyspaces\x18\a \x03(\v2\x1d.cairn.meta.v1.KeyspaceRecordR\tkeyspaces\"\x9a\x02\n" +
 	"\aReplica\x12>\n" +
 	"\n" +
 	"descriptor\x18\x01 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\n" +
@@ -559,7 +567,8 @@ const file_api_recoverypb_recovery_proto_rawDesc = "" +
 	"\n" +
 	"last_index\x18\x04 \x01(\x04R\tlastIndex\x12\x1b\n" +
 	"\tlast_term\x18\x05 \x01(\x04R\blastTerm\x123\n" +
-	"\x16last_write_unix_micros\x18\x06 \x01(\x03R\x13lastWriteUnixMicros\"\x11\n" +
+	"\x16last_write_unix_micros\x18\x06 \x01(\x03R\x13lastWriteUnixMicros\x12\x1a\n" +
+	"\bchanging\x18\a \x01(\bR\bchanging\"\x11\n" +
 	"\x0fSnapshotRequest\"(\n" +
 	"\x10SnapshotResponse\x12\x14\n" +
 	"\x05chunk\x18\x01 \x01(\fR\x05chunk\"\xa3\x01\n" +

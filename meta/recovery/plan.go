@@ -209,7 +209,8 @@ func (p *planner) keyspace(ranges []*candidate, dropping bool) ([]*recoverypb.St
 	var held, gone []*candidate // with and without a surviving replica
 	broken := 0
 	for _, c := range ranges {
-		c.quorum = desc.HasQuorum(c.newest, p.surveyed)
+		// Once it is applied, a change in the log may make the range depend on a lost node.
+		c.quorum = desc.HasQuorum(c.newest, p.surveyed) && !(c.best.GetChanging() && len(p.lost) > 0)
 		if !c.quorum {
 			broken++
 		}

@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -259,10 +260,12 @@ func appendUnapplied(t *testing.T, dir string, commands ...*kvpb.Command) {
 	must(t, err)
 	b := eng.NewBatch()
 	for i, cmd := range commands {
-		cmd.NowMicros = int64(i + 1)
-		e := &raftpb.Entry{
-			Index: new(uint64(apply.InitialIndex + 1 + i)), Term: new(uint64(apply.InitialTerm)),
-			Data: raftgroup.EncodeProposal(raftgroup.ProposalID{Node: 2, Seq: uint64(i + 1)}, marshal(t, cmd)),
+		e := &raftpb.Entry{Index: new(uint64(apply.InitialIndex + 1 + i)), Term: new(uint64(apply.InitialTerm))}
+		if cmd == nil { // stands for a change of the replicas
+			e.Type = raftpb.EntryConfChangeV2.Enum()
+		} else {
+			cmd.NowMicros = int64(i + 1)
+			e.Data = raftgroup.EncodeProposal(raftgroup.ProposalID{Node: 2, Seq: uint64(i + 1)}, marshal(t, cmd))
 		}
 		must(t, b.Set(keys.RaftLogEntry(100, e.GetIndex()), marshal(t, e)))
 	}
@@ -301,6 +304,27 @@ func TestRecoveryAppliesTheLogBeforeItSkipsRevisions(t *testing.T) {
 	want := `r100 ks107 [-∞, +∞) gen 1000005: 1000004@n1 next 1000005, lease holds ["a" "m"], keys a b c d m`
 	if now := recoveredText(t, dir, 100); now != want {
 		t.Errorf("got\n%s, want all writes, and no split:\n%s", now, want)
+	}
+}
+
+// The applied descriptor has a quorum of survivors, but the log ends with a change that may take it away.
+func TestPlanRecoversRangeWithUnappliedChange(t *testing.T) {
+	dir := stoppedStore(t)
+	planned := func() bool {
+		s := surveyed(t, dir)
+		other := &recoverypb.Survey{ClusterId: s.ClusterId, NodeId: 2}
+		plan, err := recovery.Plan([]*recoverypb.Survey{s, other}, []base.NodeID{3})
+		must(t, err)
+		return slices.ContainsFunc(plan.Steps, func(s *recoverypb.Step) bool { return s.Descriptor_.RangeId == 100 })
+	}
+	appendUnapplied(t, dir, putAfter(t, "b", "a", 9))
+	if planned() {
+		t.Error("with a write in its log, a range that has a quorum is recovered")
+	}
+	dir = stoppedStore(t)
+	appendUnapplied(t, dir, putAfter(t, "b", "a", 9), nil)
+	if !planned() {
+		t.Error("with a change of its replicas in its log, the range is not recovered")
 	}
 }
 

@@ -26,6 +26,9 @@ import (
 // first one of each leader.
 const lastWriteEntries = 64
 
+// scanBytes limits the entries in memory while the part of a log that is not applied is searched.
+const scanBytes = 4 << 20
+
 // Replicas calls visit with the state of every initialized replica in the store, in the order of range IDs. createdMicros is when the
 // cluster was created.
 func Replicas(r engine.Reader, tails *Tails, createdMicros int64, visit func(*recoverypb.Replica) error) error {
@@ -58,6 +61,14 @@ func (s *logStore) describe(held *raftgroup.Loaded, createdMicros int64) (*recov
 	out := &recoverypb.Replica{
 		Descriptor_: held.Descriptor, ReplicaId: uint64(held.ReplicaID), AppliedIndex: held.Applied,
 		LastIndex: held.LastIndex, LastTerm: held.Truncated.Term,
+	}
+	for next := held.Applied + 1; next <= held.LastIndex && !out.Changing; {
+		entries, err := s.readEntries(base.RangeID(held.Descriptor.RangeId), next, held.LastIndex+1, scanBytes, 0, nil)
+		if err != nil {
+			return nil, err
+		}
+		out.Changing = slices.ContainsFunc(entries, func(e *raftpb.Entry) bool { return e.GetType() != raftpb.EntryNormal })
+		next += uint64(len(entries))
 	}
 	return out, s.describeTail(out, held.Truncated.Index, createdMicros)
 }
