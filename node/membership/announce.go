@@ -140,6 +140,8 @@ func (j *Joiner) announceRound(ctx context.Context, addresses []string, req *clu
 	if resp, err := try("this node", local); resp != nil || err != nil {
 		return resp, err
 	}
+	// In the same order, the same reasons are logged only once.
+	slices.SortFunc(errs, func(a, b error) int { return strings.Compare(a.Error(), b.Error()) })
 	return nil, errors.Join(errs...)
 }
 
