@@ -39,7 +39,9 @@ func (m *mirror) restore(ctx context.Context, file string) error {
 	c := m.c
 	address := net.JoinHostPort(c.spare.IP, fmt.Sprint(8000+c.lastName.Add(1)))
 	n := c.newSoloNode(c.spare.Index, address, c.newPath("restored"))
-	n.args = append(n.args, "--insecure")
+	if c.config.Secure { // a snapshot has no certificates
+		n.args = append(n.args, "--insecure")
+	}
 	line := "snapshot restore " + file + " --store " + n.store +
 		oneOf(m.r, "", " --bump-revision 1000000000 --mark-compacted")
 	if _, err := c.command(ctx, strings.Fields(line)...); err != nil {

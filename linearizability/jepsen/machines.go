@@ -176,7 +176,9 @@ func breakLate(fromNodes bool) beginFunc {
 		set := func(percent int64) {
 			for _, from := range senders {
 				for _, to := range c.machines {
-					from.LinkTo(to).Breaks = percent
+					if from != to {
+						from.LinkTo(to).Breaks = percent
+					}
 				}
 			}
 		}

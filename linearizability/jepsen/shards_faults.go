@@ -117,13 +117,23 @@ func breakCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(cont
 	const started, completed = "copy started shard=0\n", "copy ended shard=0 error=<nil>"
 	starts, completions := logged(started), logged(completed)
 	op, err := c.startOperation(ctx, move)
-	for err == nil && logged(started) == starts {
-		if !pause(ctx, nil, time.Millisecond) {
-			err = fmt.Errorf("%s started no copy: %w", target.Name, ctx.Err())
-		}
-	}
 	if err != nil {
 		return "", nil, err
+	}
+	moving, moved := context.WithCancel(ctx)
+	defer moved()
+	go func() {
+		_, _ = c.watchOperation(moving, op, operationEnded) // fails only if moving ends
+		moved()
+	}()
+	for logged(started) == starts {
+		if pause(moving, nil, time.Millisecond) {
+			continue
+		}
+		if _, err := c.group.kv.Do(ctx, id, unload); err != nil {
+			return "", nil, fmt.Errorf("%s started no copy: %w", target.Name, err)
+		}
+		return "nothing: the allocator had just moved a copy to " + target.Name, nil, nil
 	}
 	victim := []*Node{source, target}[r.Int63n(2)].database()
 	heal := func(ctx context.Context) error {
