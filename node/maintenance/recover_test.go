@@ -307,6 +307,25 @@ func TestRecoveryAppliesTheLogBeforeItSkipsRevisions(t *testing.T) {
 	}
 }
 
+// The commit of such an intent would return the range to a revision that the recovery has marked as compacted.
+func TestRecoveryDiscardsIntentAfterRejectedSplit(t *testing.T) {
+	dir := stoppedStore(t)
+	split, err := apply.Split(surveyed(t, dir).Replicas[1].Descriptor_, []byte("k"), 101)
+	must(t, err)
+	prepare := &kvpb.TxnPrepare{
+		Id: &kvpb.TxnID{Node: 2, Seq: 1}, Anchor: []byte("a"), Start: []byte("a"), End: []byte("c"),
+		Part: putAfter(t, "b", "a", 9).GetTxn(),
+	}
+	appendUnapplied(t, dir, split, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: prepare}})
+	plan, err := recovery.Plan([]*recoverypb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
+	must(t, err)
+	_, err = ApplyRecovery(dir, plan, false, slog.New(slog.DiscardHandler))
+	must(t, err)
+	if v, err := apply.ReadView(openStore(t, dir), 100); err != nil || v.Intent != nil {
+		t.Errorf("got %+v, error %v; want a range without an intent", v, err)
+	}
+}
+
 // The applied descriptor has a quorum of survivors, but the log ends with a change that may take it away.
 func TestPlanRecoversRangeWithUnappliedChange(t *testing.T) {
 	dir := stoppedStore(t)

@@ -203,6 +203,9 @@ func (s *logStore) recoverReplica(eng engine.Engine, b engine.Batch, step *recov
 			return err
 		}
 	}
+	if err := b.Delete(keys.RangeTxnIntent(id)); err != nil { // the rest may have prepared one: see apply.Recover
+		return err
+	}
 	a := appender{hard: map[base.RangeID]termVote{}}
 	_, err = a.writeOne(b, &raftgroup.Append{
 		Range: id, ReplicaID: base.ReplicaID(next.Replicas[0].ReplicaId),
