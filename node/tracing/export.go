@@ -12,6 +12,7 @@ import (
 	"net/url"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/exporters/otlp/otlptrace"
@@ -77,9 +78,7 @@ func New(o Options, address, version string, log *slog.Logger) (*Tracer, error) 
 	if err != nil {
 		return nil, err
 	}
-	// Naming the default proxy gives the client its own connections, instead of a pool that the process shares.
-	var client otlptrace.Client = &closingClient{Client: otlptracehttp.NewClient(
-		otlptracehttp.WithEndpointURL(o.Endpoint), otlptracehttp.WithProxy(http.ProxyFromEnvironment))}
+	var client otlptrace.Client = newClosingClient(o.Endpoint)
 	if o.Protocol == protocolGRPC {
 		client = otlptracegrpc.NewClient(otlptracegrpc.WithEndpointURL(o.Endpoint))
 	}
@@ -102,10 +101,27 @@ func (t *Tracer) Stop() {
 	_ = t.exporter.Shutdown(ctx) // aborts an export that is still retrying
 }
 
-// closingClient closes its connection when it stops. The OTLP client for HTTP leaves it open, with two goroutines.
+// closingClient closes its connections when it stops. The OTLP client for HTTP leaves each open for 90 seconds, with
+// two goroutines.
 type closingClient struct {
 	otlptrace.Client
+	own  *http.Client             // nil with TLS, because only the library's client reads the OTEL_* certificates
 	conn atomic.Pointer[net.Conn] // of the last export; exports do not overlap
+}
+
+// exportTimeout is the library's default limit of an export.
+const exportTimeout = 10 * time.Second
+
+func newClosingClient(endpoint string) *closingClient {
+	c := &closingClient{}
+	// Naming the default proxy gives the library's client its own connections, instead of a pool of the process.
+	transport := otlptracehttp.WithProxy(http.ProxyFromEnvironment)
+	if strings.HasPrefix(endpoint, "http:") {
+		c.own = &http.Client{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment}, Timeout: exportTimeout}
+		transport = otlptracehttp.WithHTTPClient(c.own)
+	}
+	c.Client = otlptracehttp.NewClient(otlptracehttp.WithEndpointURL(endpoint), transport)
+	return c
 }
 
 // UploadTraces implements otlptrace.Client.
@@ -117,6 +133,9 @@ func (c *closingClient) UploadTraces(ctx context.Context, spans []*otlp.Resource
 // Stop implements otlptrace.Client.
 func (c *closingClient) Stop(ctx context.Context) error {
 	err := c.Client.Stop(ctx)
+	if c.own != nil { // an export that has timed out may have left another connection
+		c.own.CloseIdleConnections()
+	}
 	if conn := c.conn.Load(); conn != nil {
 		_ = (*conn).Close() // the collector may have closed it
 	}
