@@ -33,6 +33,8 @@ type appClient struct {
 	wg     sync.WaitGroup
 	calls  atomic.Int64
 
+	ownsGroup bool // it closes the connections of group
+
 	mu      sync.Mutex
 	failed  int
 	errors  []string
@@ -65,6 +67,11 @@ func (c *Cluster) newAppClient(ctx context.Context) (*appClient, error) {
 		return nil, err
 	}
 	k := &appClient{dialer: c.dialer, client: cl, group: c.group, pause: c.probePause(), stop: make(chan struct{})}
+	if c.group != nil && c.sql == nil { // an old connection may still lead to a machine that has lost its power
+		own := *c.group
+		own.kv = newShardkvClient(own.routes)
+		k.group, k.ownsGroup = &own, true
+	}
 	for i := range appWorkers {
 		k.wg.Go(func() { k.work(i) })
 	}
@@ -140,6 +147,9 @@ func (k *appClient) end() {
 	close(k.stop)
 	k.wg.Wait()
 	_ = k.client.Close() // no call is in progress
+	if k.ownsGroup {
+		k.group.kv.Close()
+	}
 }
 
 // stopAppClient stops the client, and reports its errors as a violation unless other nemeses were active.

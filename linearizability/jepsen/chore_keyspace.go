@@ -151,7 +151,8 @@ func (m *mirror) drawValue() string {
 // change makes n random changes of keys, leases and ranges.
 func (m *mirror) change(ctx context.Context, n int) error {
 	steps := []func(context.Context) error{
-		m.put, m.put, m.put, m.txn, m.deleteRange, m.grant, m.revoke, m.reshape, m.verify, m.readStale,
+		m.put, m.put, m.put, m.txn, m.deleteRange, m.grant, m.revoke,
+		m.reshape, m.reshape, m.verify, m.readStale,
 	}
 	for range n {
 		if err := oneOf(m.r, steps...)(ctx); err != nil {
@@ -309,8 +310,13 @@ func (m *mirror) compare(ctx context.Context, kv goclient.KV) error {
 // readStale reads from any replica, at a revision that the cluster has returned. Only a fault keeps a replica behind.
 func (m *mirror) readStale(ctx context.Context) error {
 	pause(ctx, nil, m.c.stretch(time.Second))
-	_, err := m.kv.GetRange(ctx, goclient.Query{Span: goclient.Key(drawKey(m.r)), Revision: m.written, Stale: true})
-	return err
+	for range 4 {
+		query := goclient.Query{Span: goclient.Key(drawKey(m.r)), Revision: m.written, Stale: true}
+		if _, err := m.kv.GetRange(ctx, query); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // follow compares the updates of a watch with the changes, until the watch ends.

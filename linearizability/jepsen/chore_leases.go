@@ -36,8 +36,10 @@ func churnLeases(ctx context.Context, c *Cluster, r *base.Rand) error {
 				return err
 			}
 		}
-		return together(r, 8, func(r *base.Rand) (err error) {
-			for turn := 0; turn < 4 && err == nil; turn++ {
+		// A range admits one transaction over several ranges at a time, and each takes some round trips.
+		clients := max(2, 24/(1+int(c.roundTrip/(4*time.Millisecond))))
+		return together(r, clients, func(r *base.Rand) (err error) {
+			for turn := 0; turn < 2 && err == nil; turn++ {
 				err = m.liveLease(ctx, r)
 			}
 			return err

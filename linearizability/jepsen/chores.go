@@ -51,8 +51,9 @@ func (e *wrongResult) Error() string { return e.what }
 func wrongf(format string, args ...any) error { return &wrongResult{fmt.Sprintf(format, args...)} }
 
 const (
-	// choreInterval is the longest pause between two runs of a chore.
-	choreInterval = 8 * time.Second
+	// choreInterval is the longest pause before the first run of a chore. It grows by as much with each run, so that a
+	// long wait for an operation is not filled with repetitions.
+	choreInterval = 2 * time.Second
 	// choreTimeout limits one run of a chore.
 	choreTimeout = 10 * time.Minute
 )
@@ -64,7 +65,7 @@ func (r *run) startChores(ctx context.Context, rand *base.Rand) (stop func()) {
 	for _, chore := range r.Chores {
 		rand := base.NewRand(rand.Uint64())
 		all.Go(func() {
-			for pause(ctx, stopped, time.Duration(rand.Int63n(int64(choreInterval)))) {
+			for runs := int64(1); pause(ctx, stopped, time.Duration(rand.Int63n(runs*int64(choreInterval)))); runs++ {
 				_ = r.doChore(ctx, chore, rand) // a fault may be the cause
 			}
 		})

@@ -41,7 +41,7 @@ func (c *Cluster) addMachines(nodes int) (addresses []string) {
 // the disk and a failover take as long as in reality, but calls cost much more.
 func (c *Cluster) probePause() time.Duration {
 	if c.machines != nil {
-		return 10 * appPause
+		return 20 * appPause
 	}
 	return appPause
 }

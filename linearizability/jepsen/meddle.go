@@ -257,6 +257,8 @@ func raiseAlarm(ctx context.Context, c *Cluster, r *base.Rand) (string, func(con
 			})
 		})
 	}
+	err = change(ctx, pb.AlarmRequest_ACTIVATE)
+	pause(ctx, nil, 2*time.Second) // all nodes learn of it
 	return "raised NOSPACE", func(ctx context.Context) error {
 		if err := change(ctx, pb.AlarmRequest_DEACTIVATE); err != nil {
 			return err
@@ -271,7 +273,7 @@ func raiseAlarm(ctx context.Context, c *Cluster, r *base.Rand) (string, func(con
 			}
 		}
 		return nil
-	}, change(ctx, pb.AlarmRequest_ACTIVATE)
+	}, err
 }
 
 // callKV calls do with a new connection to a node.

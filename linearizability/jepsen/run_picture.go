@@ -16,6 +16,7 @@ import (
 	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/linearizability"
 	"github.com/cairndb/cairn/linearizability/models"
+	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
 const (
@@ -28,6 +29,9 @@ const (
 // pictures visualizes the operations on a key of a violation or, for a successful stage, on a busy key. There is no picture if all keys have too
 // many operations.
 func (r *run) pictures(number int, h *linearizability.History, found []linearizability.Violation) ([]string, error) {
+	if virtual.Available() { // pictureTime would never pass while porcupine computes
+		return nil, nil
+	}
 	keys := make(map[string][]*linearizability.Op)
 	for _, op := range h.Ops {
 		if key := firstKey(op.Request); isOrdered(op) && strings.HasPrefix(key, stagePrefix(number)) {

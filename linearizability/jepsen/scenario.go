@@ -53,15 +53,15 @@ func Draw(seed uint64, nodes int) Scenario {
 	r := base.NewRand(seed)
 	s := Scenario{
 		Seed:            seed,
-		Nodes:           oneOf(r, 3, 3, 3, 3, 3, 3, 4, 4, 4, 5, 5, 5, 6+int(r.Int63n(4))),
+		Nodes:           drawSize(r),
 		Secure:          oneIn(r, 3),
-		Database:        oneOf(r, "", "", "", Embedded, Agent, Mixed),
+		Database:        oneOf(r, "", "", "", "", "", "", Embedded, Agent, Mixed),
 		RoundTripMillis: oneOf(r, 0, 0, 0, 0, 0, 2, 2, 10, 40, 1+r.Int63n(300)),
 	}
 	if nodes > 0 {
 		s.Nodes = nodes
 	}
-	for _, k := range some(r, workloads.Kinds(), 1+r.Int63n(3)) {
+	for _, k := range some(r, workloads.Kinds(), 1+r.Int63n(2)) {
 		s.Workloads = append(s.Workloads, k.Name)
 	}
 	if onShards := oneOf(r, s.Database.Workloads()...); s.Database != "" && !slices.Contains(s.Workloads, onShards) {
@@ -69,11 +69,20 @@ func Draw(seed uint64, nodes int) Scenario {
 	}
 	s.drawFlags(r)
 	s.Chores = s.drawChores(r, AllChores(), 1+r.Int63n(3))
-	s.Finale = s.drawChores(r, AllChores(), 2)
+	s.Finale = s.drawChores(r, AllChores(), 3)
 	s.Finale = slices.DeleteFunc(s.Finale, func(name string) bool { return slices.Contains(s.Chores, name) })
 	s.Finale = append(s.Finale, s.drawChores(r, AllFinales(), r.Int63n(2))...)
 	s.drawRounds(r)
 	return s
+}
+
+// drawSize returns a number of nodes. The cost grows with its square, and three nodes suffice for most failures (Yuan et
+// al., Simple Testing Can Prevent Most Critical Failures, 2014).
+func drawSize(r *base.Rand) int {
+	if oneIn(r, 25) {
+		return 6 + int(r.Int63n(4))
+	}
+	return oneOf(r, 3, 3, 3, 3, 3, 3, 4, 4, 5)
 }
 
 // some returns n random elements, or all.
@@ -115,13 +124,13 @@ func needsHealth(n Nemesis) bool { return n.Class == "F11" || n.Class == rangeCl
 
 func (s *Scenario) drawRounds(r *base.Rand) {
 	all, _ := runnable(AllNemeses(), s.missing())
-	faults := some(r, slices.DeleteFunc(slices.Clone(all), needsHealth), 2+r.Int63n(6))
+	faults := some(r, slices.DeleteFunc(slices.Clone(all), needsHealth), 2+r.Int63n(4))
 	changes := some(r, slices.DeleteFunc(all, func(n Nemesis) bool { return !needsHealth(n) }), 1+r.Int63n(2))
 	changes = append(changes, oneOf(r, operatorNemeses()...))
 	if oneIn(r, 3) { // no other fault affects the retries of clients
 		faults = append(faults, Nemesis{Name: lateClients})
 	}
-	const rounds = 8
+	rounds := 4 + int(r.Int63n(3))
 	for i, recovered := 0, true; i < rounds; i++ {
 		round := Round{HoldMillis: 100 << r.Int63n(7), Hurried: i < rounds-1 && oneIn(r, 4)}
 		if round.HoldMillis += r.Int63n(round.HoldMillis); oneIn(r, 10) {
@@ -198,7 +207,7 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 	if o.Finale, err = named(s, slices.Concat(AllChores(), AllFinales()), s.Finale, describeChore); err != nil {
 		return o, only, err
 	}
-	only = stage{Name: "scenario", Rest: time.Second, Length: time.Minute}
+	only = stage{Name: "scenario", Rest: time.Second, Length: 40 * time.Second}
 	for i, rd := range s.Rounds {
 		nemeses, err := named(s, AllNemeses(), rd.Nemeses, describeNemesis)
 		if err != nil || len(nemeses) == 0 {
@@ -211,7 +220,7 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 		}
 		only.Rounds = append(only.Rounds, next)
 	}
-	o.Name, o.Seed, o.Clients, o.Pause = fmt.Sprint("seed ", s.Seed), s.Seed, 2*len(o.Workloads), 150*time.Millisecond
+	o.Name, o.Seed, o.Clients, o.Pause = fmt.Sprint("seed ", s.Seed), s.Seed, 2*len(o.Workloads), 200*time.Millisecond
 	return o, only, nil
 }
 

@@ -12,7 +12,6 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	goclient "github.com/cairndb/cairn/client"
-	"github.com/cairndb/cairn/examples/shardkv"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/shard"
@@ -147,7 +146,7 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 	}
 	g.id, c.group = base.KeyspaceID(record.ID), g
 	if cfg.Database != Postgres {
-		g.kv = shardkvClient{shardkv.NewClient(g.routes), shardkv.NewClient(&staleRoutes{ShardMap: g.routes})}
+		g.kv = newShardkvClient(g.routes)
 	} else if err := c.connectPostgres(ctx, cfg.Flaw); err != nil {
 		return err
 	}

@@ -53,6 +53,10 @@ type shardkvClient struct {
 	stale *shardkv.Client // uses staleRoutes
 }
 
+func newShardkvClient(routes *goclient.ShardMap) shardkvClient {
+	return shardkvClient{shardkv.NewClient(routes), shardkv.NewClient(&staleRoutes{ShardMap: routes})}
+}
+
 // doStale implements databaseClient for reads. With its short timeout, too many writes would have an unknown outcome.
 func (c shardkvClient) doStale(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Result, error) {
 	if len(txn.Puts)+len(txn.Deletes) > 0 {
