@@ -45,6 +45,7 @@
 //
 // A range that has prepared a transaction over several ranges grants no barrier: the transaction may be visible in other ranges already. The reader then
 // releases its barriers, so that it holds up no transaction while it waits, and chooses R with a separate transaction (RFC 18).
+// It does the same if its barriers expire repeatedly before it has raised the ranges, as they do over slow links.
 //
 // If clocks differ, R may be ahead of a leader's clock. The revisions of its range then grow one by one from R.
 //

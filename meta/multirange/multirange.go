@@ -67,10 +67,14 @@ type Find func(key []byte) *metapb.RangeDescriptor
 
 // Read is a read over several ranges.
 type Read struct {
+	// MayLock permits a transaction in place of barriers that keep expiring. All nodes must support transactions.
+	MayLock bool
+
 	ks           base.KeyspaceID
 	req          *pb.RangeRequest
 	id           raftgroup.BarrierID
 	tries        int
+	failedRaises int // attempts that have failed after all barriers were granted
 	phase        phase
 	revisionOnly bool // only choose the revision, without reading
 
@@ -317,8 +321,14 @@ func (r *Read) raise() (asks []Request) {
 // retry releases the barriers and starts again after a pause, or ends the read with an error after too many attempts.
 func (r *Read) retry() []Request {
 	asks := r.release()
+	if r.phase == raising {
+		r.failedRaises++
+	}
 	var ambiguous *base.Ambiguous
 	switch r.tries++; {
+	case r.tries < multiRangeTries && r.MayLock && r.phase == raising && r.failedRaises%raisesPerLock == 0:
+		r.failed = nil
+		return append(asks, Request{Kind: Lock, Request: r.req})
 	case r.tries < multiRangeTries:
 	case errors.As(r.failed, &ambiguous): // of a raise, which has no visible effect
 		r.end(nil, &base.Throttled{What: "read of several ranges during leader changes", RetryAfter: base.ThrottleRetry})

@@ -17,10 +17,12 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/router/routertest"
+	"github.com/cairndb/cairn/raftgroup"
 )
 
 // The tests in this file run on a simulated clock, so their times do not depend on the machine.
@@ -68,6 +70,25 @@ func delayCommands(c *routertest.Cluster, delay time.Duration) (attempts func(va
 		}
 		return n
 	}
+}
+
+// A request takes so long that each write barrier has expired before the reader can use it.
+func TestReadOfSeveralRangesOverSlowLink(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, keys := newSlowCluster(t, 2)
+		put(t, c, c.Nodes[1], sharded, keys[0], "x")
+		isRaise := func(q *rangepb.Request) bool { return q.Kind == rangepb.RequestKind_REQUEST_KIND_UNBLOCK_WRITES }
+		c.Intercept(func(m routertest.Message) routertest.Fate {
+			if slices.ContainsFunc(m.Requests, isRaise) {
+				<-time.After(raftgroup.BarrierDuration + time.Millisecond)
+			}
+			return routertest.Deliver
+		})
+		resp, err := c.Nodes[3].Range(c.Context(), sharded, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
+		if len(resp.GetKvs()) != 1 {
+			t.Errorf("got %v, error %v; want one key", resp, err)
+		}
+	})
 }
 
 // Under contention a transaction holds its first ranges for longer than txn.Patience. Recovery must not abort it for that, and it must keep its place in
