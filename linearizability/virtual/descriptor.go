@@ -199,6 +199,11 @@ func (d *descriptor) pollResult(mode int) int {
 }
 
 func (d *descriptor) wait(s *socket, mode int) {
+	// Only between connect and its wait can a goroutine be descheduled, and miss the event.
+	if s.dialing && (s.connected || s.err != 0) {
+		s.dialing = false
+		return
+	}
 	e := &s.writable
 	if mode == 'r' {
 		e = &s.readable

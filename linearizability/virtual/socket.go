@@ -25,6 +25,7 @@ type socket struct {
 	backlog   []*socket
 
 	peer      *socket
+	dialing   bool // it has not waited for the outcome of connect yet
 	connected bool
 	received  bytes.Buffer
 	finished  bool       // the peer sends nothing more
@@ -199,6 +200,7 @@ func (s *socket) connect(c call) (int, unix.Errno) {
 		return 0, unix.EHOSTUNREACH
 	}
 	s.local = netip.AddrPortFrom(source, s.machine.ephemeralPort())
+	s.dialing = true
 	s.send(segment{kind: syn})
 	return 0, unix.EINPROGRESS
 }
