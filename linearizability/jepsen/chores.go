@@ -111,6 +111,7 @@ func (r *run) finishChores(ctx context.Context) {
 	if c.machines != nil {
 		check("the cluster becomes idle", func() error { return c.awaitQuiet(ctx) })
 	}
+	c.calmSince.Store(0) // a finale may inject faults
 	for _, chore := range slices.Concat(r.Chores, r.Finale) {
 		check("chore "+chore.Name+" succeeds without faults", func() error { return r.doChore(ctx, chore, rand) })
 	}

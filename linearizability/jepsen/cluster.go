@@ -68,6 +68,7 @@ type Cluster struct {
 	sockets     string         // directory with short links to the nodes' directories
 	spare       *Node          // joins only in the nemesis join-one
 	concurrent  atomic.Bool    // concurrent nemeses are active
+	calmSince   atomic.Int64   // Unix nanoseconds at which the heal of the only fault began; 0 after that of several
 	clockFaults atomic.Bool    // a nemesis has changed a clock, which then stays wrong
 	rotations   atomic.Int64   // of the CA
 	lastName    atomic.Int64   // of the keyspaces, users and files of chores

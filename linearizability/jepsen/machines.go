@@ -29,6 +29,7 @@ func (c *Cluster) addMachines(nodes int) (addresses []string) {
 	}
 	c.links = virtualLinks{c}
 	c.countSteps()
+	c.watchVerdicts()
 	for from := range nodes {
 		for to := range nodes {
 			_ = c.Unshape(from, to) // sets the latency, and never fails

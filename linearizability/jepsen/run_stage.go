@@ -214,6 +214,7 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 	var active []Band
 	var failed error
 	if r.cluster != nil {
+		r.cluster.calmSince.Store(0)
 		r.cluster.concurrent.Store(len(rd.Nemeses) > 1 || r.unrecovered)
 		if admin := r.cluster.admin; admin != nil {
 			admin.paused.Store(true)
@@ -238,7 +239,9 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 		failed = errInterrupted
 	}
 	if failed == nil && r.cluster != nil {
-		r.cluster.checkProblemReported(ctx, rd, out.What)
+		if r.cluster.checkProblemReported(ctx, rd, out.What); r.cluster.onlyNemesis() {
+			r.cluster.calmSince.Store(time.Now().UnixNano())
+		}
 	}
 	out.Heal = r.now()
 	for i, heal := range slices.Backward(heals) {

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
 // cairn status must report a problem if, and only if, one lasts. And without faults and clients, a cluster must become
@@ -48,6 +50,24 @@ func (c *Cluster) noProblem(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// watchVerdicts checks that a process which was started after the last fault, and has served, is not declared failed.
+func (c *Cluster) watchVerdicts() {
+	started, served := make(map[*virtual.Machine]int64), make(map[*virtual.Machine]int64) // values of calmSince
+	c.config.World.Observe(func(e virtual.Event) bool {
+		switch calm, m := c.calmSince.Load(), e.Machine; stepName(e) {
+		case "node started":
+			started[m], served[m] = calm, 0
+		case "node is serving":
+			served[m] = started[m]
+		case "node stopped serving":
+			if calm != 0 && served[m] == calm && strings.Contains(e.Output, "declared failed") {
+				go c.violated("no failure without a fault", "%s: %s", m.Name, e.Output) // an observer must not lock
+			}
+		}
+		return true
+	})
 }
 
 // lastingFault is the time after which every node must report a fault that stops a node or a link.
