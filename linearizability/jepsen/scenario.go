@@ -76,8 +76,8 @@ func Draw(seed uint64, nodes int) Scenario {
 	return s
 }
 
-// drawSize returns a number of nodes. The cost grows with its square, and three nodes suffice for most failures (Yuan et
-// al., Simple Testing Can Prevent Most Critical Failures, 2014).
+// drawSize returns a number of nodes. The cost grows with its square, and three nodes suffice for most failures
+// (Yuan et al., Simple Testing Can Prevent Most Critical Failures, 2014).
 func drawSize(r *base.Rand) int {
 	if oneIn(r, 25) {
 		return 6 + int(r.Int63n(4))

@@ -129,7 +129,9 @@ func (m *membership) tick() {
 func (m *membership) heartbeat() {
 	p, w := m.p, m.p.n.w
 	m.seq++
-	h := &metapb.HeartbeatRequest{NodeId: uint64(p.n.id), Incarnation: uint64(p.n.incarnation), Epoch: m.epoch, Seq: m.seq, Load: m.load()}
+	h := &metapb.HeartbeatRequest{
+		NodeId: uint64(p.n.id), Incarnation: uint64(p.n.incarnation), Epoch: m.epoch, Seq: m.seq, Load: m.load(),
+	}
 	for _, s := range p.store.Supports() {
 		h.Heard = append(h.Heard, peerReport(s))
 	}

@@ -122,7 +122,8 @@ func TestInVirtualTime(t *testing.T) {
 			log, err := os.Create(filepath.Join(root, "out", "e2e", name+".log"))
 			mustDo(t, err)
 			defer log.Close()
-			cmd := exec.CommandContext(t.Context(), tests, "-test.v", "-test.run", "^"+name+"$", fmt.Sprint("-seed=", *seed))
+			args := []string{"-test.v", "-test.run", "^" + name + "$", fmt.Sprint("-seed=", *seed)}
+			cmd := exec.CommandContext(t.Context(), tests, args...)
 			cmd.Env, cmd.ExtraFiles = virtual.Environ(), []*os.File{log}
 			out, err := cmd.CombinedOutput()
 			if err != nil || !strings.Contains(string(out), "--- PASS: "+name) {

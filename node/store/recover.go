@@ -67,7 +67,9 @@ func (s *logStore) describe(held *raftgroup.Loaded, createdMicros int64) (*recov
 		if err != nil {
 			return nil, err
 		}
-		out.Changing = slices.ContainsFunc(entries, func(e *raftpb.Entry) bool { return e.GetType() != raftpb.EntryNormal })
+		for _, e := range entries {
+			out.Changing = out.Changing || e.GetType() != raftpb.EntryNormal
+		}
 		next += uint64(len(entries))
 	}
 	return out, s.describeTail(out, held.Truncated.Index, createdMicros)
