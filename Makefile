@@ -100,7 +100,7 @@ invariants: ## run the tests of the core, and of the packages that drive it, wit
 
 # -count=1, because Go's test cache does not notice changes of the binary under test.
 .PHONY: e2e
-e2e: build etcdctl ## test whole clusters, most in virtual time, and sessions of etcdctl (4 minutes); logs of failures are in out/e2e
+e2e: build etcdctl ## test whole clusters, most in virtual time, and sessions of etcdctl (5 minutes); logs of failures are in out/e2e
 	go test -count=1 -timeout 25m ./node/e2e $(E2E_FLAGS)
 	.ci/session
 	.ci/session-services
