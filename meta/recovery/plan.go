@@ -97,6 +97,19 @@ func (c *candidate) generation() uint64 {
 	return c.best.Descriptor_.Generation
 }
 
+// mayLoseQuorum reports whether a change in the log may make the range depend on a lost node once it is applied. That
+// takes a bare majority of survivors. A range with more must not be recovered either: the other survivors could
+// continue it beside the recovered replica.
+func (c *candidate) mayLoseQuorum() bool {
+	voters := uint64(0)
+	for _, r := range c.newest.Replicas {
+		if r.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER {
+			voters++
+		}
+	}
+	return c.best.GetChanging() && 2*(c.survivors-1) < voters
+}
+
 // collect merges the surveys, and checks that none is missing.
 func (p *planner) collect() error {
 	if len(p.surveys) == 0 {
@@ -209,8 +222,7 @@ func (p *planner) keyspace(ranges []*candidate, dropping bool) ([]*recoverypb.St
 	var held, gone []*candidate // with and without a surviving replica
 	broken := 0
 	for _, c := range ranges {
-		// Once it is applied, a change in the log may make the range depend on a lost node.
-		c.quorum = desc.HasQuorum(c.newest, p.surveyed) && !(c.best.GetChanging() && len(p.lost) > 0)
+		c.quorum = desc.HasQuorum(c.newest, p.surveyed) && (len(p.lost) == 0 || !c.mayLoseQuorum())
 		if !c.quorum {
 			broken++
 		}

@@ -111,6 +111,22 @@ func TestPlan(t *testing.T) {
 	}
 }
 
+// If all three replicas survive, two of them could elect a leader beside a recovered third.
+func TestChangingRangeIsRecoveredOnlyWithBareMajority(t *testing.T) {
+	for survivors, want := range map[uint64]int{2: 1, 3: 0} {
+		var surveys []*recoverypb.Survey
+		for node := range survivors {
+			s := survey(t, node+1, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 4@n4(learner) next 5")
+			s.Replicas[len(s.Replicas)-1].Changing = true
+			surveys = append(surveys, s)
+		}
+		plan, err := Plan(surveys, []base.NodeID{3, 4}[survivors-2:])
+		if err != nil || len(plan.Steps) != want {
+			t.Errorf("%d survivors: got %v, error %v; want %d steps", survivors, plan, err, want)
+		}
+	}
+}
+
 func TestPlanRequiresAllSurveys(t *testing.T) {
 	s := survey(t, 1, "5/20 r9 ks9 [-∞, +∞) gen 3: 1@n1 2@n2 3@n3 next 4")
 	s.Nodes = []*metapb.NodeRecord{{NodeId: 4}, {NodeId: 5, State: metapb.NodeState_NODE_STATE_LEFT}}
