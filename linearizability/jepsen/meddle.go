@@ -234,6 +234,8 @@ func restartAll(ctx context.Context, c *Cluster, r *base.Rand) (string, func(con
 	}
 	_, _ = c.countOperation("restart-all", nil) // returns nothing for a success
 	return "started a rolling restart", func(ctx context.Context) error {
+		ctx, cancel := c.withTimeout(context.WithoutCancel(ctx), choreTimeout) // it takes turns with a chore's rollouts
+		defer cancel()
 		got, err := c.watchOperation(ctx, op.ID, operationEnded)
 		if err == nil && got.State != metapb.OperationState_OPERATION_STATE_DONE && c.onlyNemesis() {
 			c.violated("planned work succeeds", "%s", opText(got))
