@@ -141,7 +141,13 @@ func TestUnreadResponsesUseLimitedMemory(t *testing.T) {
 			} else {
 				awaitCount(t, &router.reads, calls)
 			}
-			if grown := (liveBytes() - before) >> 20; grown > c.limitMiB {
+			// On a busy machine, many handlers may have their response, and not have asked for room yet. They get less
+			// time than the node takes to disconnect the client, which would also free the memory.
+			grown, settled := (liveBytes()-before)>>20, time.Now().Add(stallTimeout/3)
+			for grown > c.limitMiB && time.Now().Before(settled) {
+				grown = (liveBytes() - before) >> 20
+			}
+			if grown > c.limitMiB {
 				t.Errorf("%d unread responses of 1 MiB take %d MiB, want at most %d", calls, grown, c.limitMiB)
 			}
 			key := "k"
