@@ -141,6 +141,9 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 		return err
 	}
 	a.s.commits.Record(a.s.Now().Sub(began))
+	if err := a.syncSmallConfigs(a.results[:len(queue)]); err != nil {
+		return err
+	}
 	a.s.proposals.applied.Add(entriesOf(queue))
 	for i := range queue {
 		if r := a.s.replica(queue[i].Range); r != nil {
@@ -169,6 +172,24 @@ func (a *applier) apply(queue []raftgroup.Apply) error {
 	}
 	for i := range queue {
 		a.answer(queue[i].Range, a.results[i].Outcomes)
+	}
+	return nil
+}
+
+// syncSmallConfigs makes a pass durable if it has changed the replicas of a range that now has fewer than three voters.
+// A crash can otherwise undo the last change. The range would then need the vote of a replica that has destroyed itself
+// in the meantime. With three voters, the others are a majority without it.
+func (a *applier) syncSmallConfigs(results []apply.Result) error {
+	for i := range results {
+		applied := &results[i].Applied
+		if len(applied.Changes) == 0 || len(raftgroup.ConfState(applied.Descriptor).Voters) >= 3 {
+			continue
+		}
+		wait, err := a.s.rewriteIncarnation()
+		if err != nil {
+			return err
+		}
+		return wait()
 	}
 	return nil
 }

@@ -255,6 +255,26 @@ func (c *simCluster) change(l *simNode, to *metapb.RangeDescriptor, err error) {
 	})
 }
 
+// After a loss of power, the last voter must not wait for the vote of a replica that it has removed.
+func TestLastVoterRemembersRemoval(t *testing.T) {
+	c, _ := quiet(t, mem)
+	const id = base.RangeDefault
+	l := c.leader(id)
+	for _, n := range c.others(l) {
+		d := l.s.View(id).Descriptor
+		to, err := desc.RemoveVoter(d, base.ReplicaID(desc.ReplicaOn(d, n.id).ReplicaId))
+		c.change(l, to, err)
+		c.heal(time.Second)
+	}
+	disk := l.disk.(*memDisk)
+	disk.eng = disk.eng.Crash(0)
+	l.stop()
+	c.heal(10 * time.Second)
+	if c.leader(id) != l {
+		t.Errorf("the range has no leader, and the replicas %s", desc.Format(l.s.View(id).Descriptor))
+	}
+}
+
 // The batch that deletes a replica writes its tombstone. Messages for the old id then create no replica, even after a crash. One with a new id can be created.
 func TestTombstonePreventsOldReplica(t *testing.T) {
 	c, cl := quiet(t, mem)
