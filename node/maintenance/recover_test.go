@@ -253,8 +253,9 @@ func TestApplyCreatesEmptyRange(t *testing.T) {
 	}
 }
 
-// appendUnapplied appends commands to the log of r100, as after a power failure that has lost their effects. Command i has the time i+1.
-func appendUnapplied(t *testing.T, dir string, commands ...*kvpb.Command) {
+// appendUnapplied appends commands to the log of a range, as after a power failure that has lost their effects. Command
+// i has the time i+1.
+func appendUnapplied(t *testing.T, dir string, id base.RangeID, commands ...*kvpb.Command) {
 	t.Helper()
 	eng, _, err := OpenStopped(dir, false, slog.New(slog.DiscardHandler))
 	must(t, err)
@@ -267,7 +268,7 @@ func appendUnapplied(t *testing.T, dir string, commands ...*kvpb.Command) {
 			cmd.NowMicros = int64(i + 1)
 			e.Data = raftgroup.EncodeProposal(raftgroup.ProposalID{Node: 2, Seq: uint64(i + 1)}, marshal(t, cmd))
 		}
-		must(t, b.Set(keys.RaftLogEntry(100, e.GetIndex()), marshal(t, e)))
+		must(t, b.Set(keys.RaftLogEntry(id, e.GetIndex()), marshal(t, e)))
 	}
 	wait, err := b.CommitSync()
 	must(t, err)
@@ -290,13 +291,33 @@ func putAfter(t *testing.T, key, other string, revision int64) *kvpb.Command {
 	})}}
 }
 
+// Otherwise, the plan would not recreate a lost range that the recovered index lists.
+func TestSurveyListsUnappliedIndexEntries(t *testing.T) {
+	dir := t.TempDir()
+	eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: dir})
+	must(t, err)
+	id, _, err := store.OpenIdentity(eng)
+	must(t, err)
+	id.ClusterId, id.NodeId = 7, 1
+	const index base.RangeID = 2
+	empty := eval.Counters{Revision: 1, Compacted: -1}
+	ranges := []store.NewRange{{Descriptor: store.FirstDescriptor(index, base.KeyspaceMeta, 1), Counters: empty}}
+	must(t, errors.Join(store.BootstrapRanges(eng, id, nil, ranges), eng.Close()))
+	lost := store.FirstDescriptor(101, sharded, 2)
+	publish := &kvpb.Command_PublishDescriptor{PublishDescriptor: &kvpb.PublishDescriptor{Descriptor_: lost}}
+	appendUnapplied(t, dir, index, &kvpb.Command{Body: publish})
+	if got := surveyed(t, dir).Indexed; len(got) != 1 || !proto.Equal(got[0], lost) {
+		t.Errorf("got the index entries %v, want %v", got, lost)
+	}
+}
+
 // Writes in the log must get the revisions that clients were told, or later comparisons with these revisions fail.
 func TestRecoveryAppliesTheLogBeforeItSkipsRevisions(t *testing.T) {
 	dir := stoppedStore(t)
 	survey := surveyed(t, dir)
 	split, err := apply.Split(survey.Replicas[1].Descriptor_, []byte("k"), 101)
 	must(t, err)
-	appendUnapplied(t, dir, putAfter(t, "b", "a", 9), putAfter(t, "c", "b", 21), split, putAfter(t, "d", "c", 22))
+	appendUnapplied(t, dir, 100, putAfter(t, "b", "a", 9), putAfter(t, "c", "b", 21), split, putAfter(t, "d", "c", 22))
 	plan, err := recovery.Plan([]*recoverypb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
 	must(t, err)
 	_, err = ApplyRecovery(dir, plan, false, slog.New(slog.DiscardHandler))
@@ -316,7 +337,7 @@ func TestRecoveryDiscardsIntentAfterRejectedSplit(t *testing.T) {
 		Id: &kvpb.TxnID{Node: 2, Seq: 1}, Anchor: []byte("a"), Start: []byte("a"), End: []byte("c"),
 		Part: putAfter(t, "b", "a", 9).GetTxn(),
 	}
-	appendUnapplied(t, dir, split, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: prepare}})
+	appendUnapplied(t, dir, 100, split, &kvpb.Command{Body: &kvpb.Command_TxnPrepare{TxnPrepare: prepare}})
 	plan, err := recovery.Plan([]*recoverypb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
 	must(t, err)
 	_, err = ApplyRecovery(dir, plan, false, slog.New(slog.DiscardHandler))
@@ -336,12 +357,12 @@ func TestPlanRecoversRangeWithUnappliedChange(t *testing.T) {
 		must(t, err)
 		return slices.ContainsFunc(plan.Steps, func(s *recoverypb.Step) bool { return s.Descriptor_.RangeId == 100 })
 	}
-	appendUnapplied(t, dir, putAfter(t, "b", "a", 9))
+	appendUnapplied(t, dir, 100, putAfter(t, "b", "a", 9))
 	if planned() {
 		t.Error("with a write in its log, a range that has a quorum is recovered")
 	}
 	dir = stoppedStore(t)
-	appendUnapplied(t, dir, putAfter(t, "b", "a", 9), nil)
+	appendUnapplied(t, dir, 100, putAfter(t, "b", "a", 9), nil)
 	if !planned() {
 		t.Error("with a change of its replicas in its log, the range is not recovered")
 	}
@@ -349,7 +370,7 @@ func TestPlanRecoversRangeWithUnappliedChange(t *testing.T) {
 
 func TestSnapshotOfOneStoreReportsOnlyWritesThatItHas(t *testing.T) {
 	dir := stoppedStore(t)
-	appendUnapplied(t, dir, putAfter(t, "b", "a", 9))
+	appendUnapplied(t, dir, 100, putAfter(t, "b", "a", 9))
 	eng := openStore(t, dir)
 	b := eng.NewBatch()
 	must(t, b.Delete(keys.RaftReplicaID(base.RangeSys))) // without sys, the keyspace needs no record

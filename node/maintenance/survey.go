@@ -39,6 +39,13 @@ func TakeSurvey(ctx context.Context, r engine.Reader, tails *store.Tails, id *me
 			}
 			s.Indexed = append(s.Indexed, d)
 		}
+		for _, replica := range held.replicas[index] { // the recovery applies the rest of the log
+			published, err := store.UnappliedDescriptors(r, tails, replica)
+			if err != nil {
+				return nil, err
+			}
+			s.Indexed = append(s.Indexed, published...)
+		}
 	}
 	if s.Keyspaces, err = systable.Keyspaces(ctx, held); err != nil {
 		return nil, err

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/kvpb"
+	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
@@ -62,17 +63,57 @@ func (s *logStore) describe(held *raftgroup.Loaded, createdMicros int64) (*recov
 		Descriptor_: held.Descriptor, ReplicaId: uint64(held.ReplicaID), AppliedIndex: held.Applied,
 		LastIndex: held.LastIndex, LastTerm: held.Truncated.Term,
 	}
-	for next := held.Applied + 1; next <= held.LastIndex && !out.Changing; {
-		entries, err := s.readEntries(base.RangeID(held.Descriptor.RangeId), next, held.LastIndex+1, scanBytes, 0, nil)
+	err := s.eachUnapplied(out, func(e *raftpb.Entry) {
+		out.Changing = out.Changing || e.GetType() != raftpb.EntryNormal
+	})
+	if err != nil {
+		return nil, err
+	}
+	return out, s.describeTail(out, held.Truncated.Index, createdMicros)
+}
+
+// eachUnapplied calls visit for the entries of a replica's log that are not applied yet.
+func (s *logStore) eachUnapplied(replica *recoverypb.Replica, visit func(*raftpb.Entry)) error {
+	id := base.RangeID(replica.Descriptor_.RangeId)
+	for next := replica.AppliedIndex + 1; next <= replica.LastIndex; {
+		entries, err := s.readEntries(id, next, replica.LastIndex+1, scanBytes, 0, nil)
 		if err != nil {
-			return nil, err
+			return err
 		}
 		for _, e := range entries {
-			out.Changing = out.Changing || e.GetType() != raftpb.EntryNormal
+			visit(e)
 		}
 		next += uint64(len(entries))
 	}
-	return out, s.describeTail(out, held.Truncated.Index, createdMicros)
+	return nil
+}
+
+// UnappliedDescriptors returns the descriptors that a replica of the index has in its log, but has not applied yet.
+// After a loss of power, that may include all that were published in the last seconds.
+func UnappliedDescriptors(r engine.Reader, tails *Tails, index *recoverypb.Replica) ([]*metapb.RangeDescriptor, error) {
+	var all []*metapb.RangeDescriptor
+	err := (&logStore{eng: r, tails: tails}).eachUnapplied(index, func(e *raftpb.Entry) {
+		for _, cmd := range commandsOf(e) {
+			if one := cmd.GetPublishDescriptor().GetDescriptor_(); one != nil {
+				all = append(all, one)
+			}
+			all = append(all, cmd.GetPublishDescriptors().GetDescriptors()...)
+		}
+	})
+	return all, err
+}
+
+// commandsOf returns the commands of an entry. It omits invalid ones, which have no effect.
+func commandsOf(e *raftpb.Entry) (all []*kvpb.Command) {
+	if e.GetType() != raftpb.EntryNormal {
+		return nil
+	}
+	for _, c := range raftgroup.DecodeCommands(nil, e.GetData()) {
+		if cmd := (&kvpb.Command{}); proto.Unmarshal(c.Data, cmd) == nil {
+			all = append(all, cmd)
+		}
+	}
+	return all
 }
 
 // LastAppliedWrite is like the replica's LastWriteUnixMicros, but leaves out the entries that were not applied.
@@ -96,11 +137,8 @@ func (s *logStore) describeTail(out *recoverypb.Replica, truncated uint64, creat
 		if i == out.LastIndex {
 			out.LastTerm = entries[0].GetTerm()
 		}
-		if entries[0].GetType() != raftpb.EntryNormal {
-			continue
-		}
-		for _, c := range slices.Backward(raftgroup.DecodeCommands(nil, entries[0].GetData())) {
-			if cmd := (&kvpb.Command{}); proto.Unmarshal(c.Data, cmd) == nil && cmd.NowMicros > 0 {
+		for _, cmd := range slices.Backward(commandsOf(entries[0])) {
+			if cmd.NowMicros > 0 {
 				out.LastWriteUnixMicros = createdMicros + cmd.NowMicros
 				return nil
 			}
