@@ -7,6 +7,8 @@ import (
 	"fmt"
 	"slices"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
@@ -206,6 +208,10 @@ func Ended(rec *metapb.NodeRecord) error {
 // addresses. A new store may be there by mistake, in place of the holder's store, so an operator has to confirm it.
 func (n *newcomer) takeAddress(t *nodeTable, self uint64) (former *metapb.NodeRecord, err error) {
 	address := n.node.Address
+	if errors.Is(n.probeErr, errSilent) {
+		return nil, status.Errorf(codes.Unavailable, "%s cannot reach the advertised address %s: %v: if this lasts, "+
+			"check --advertise and the firewall", n.member, address, n.probeErr)
+	}
 	if n.probeErr != nil {
 		return nil, refusef("%s cannot reach the advertised address %s: %v: use --advertise with an address that every "+
 			"node can reach", n.member, address, n.probeErr)

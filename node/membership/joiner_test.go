@@ -233,6 +233,18 @@ func TestUnreachableAddressIsRefused(t *testing.T) {
 	wantRefused(t, m.wait().err, "n1 cannot reach the advertised address "+address)
 }
 
+func TestSilentAddressIsProbedAgain(t *testing.T) {
+	w := newWorld(t)
+	first := w.cluster(1)[0]
+	paused := w.newcomer(first) // its kernel accepts connections, but it does not serve yet
+	self := &metapb.NodeRecord{Address: paused.address, Version: "0.1.0", StoreUuid: paused.store.id.StoreUuid}
+	if _, err := first.registrar.Join(t.Context(), &clusterpb.JoinRequest{Node: self}); err == nil || isFinal(err) {
+		t.Fatalf("while the node is paused: got %v, want an error after which it tries again", err)
+	}
+	paused.start()
+	paused.mustEnter()
+}
+
 func TestCheckAddress(t *testing.T) {
 	for _, a := range []string{"", "host", ":7400", "0.0.0.0:7400", "[::]:7400", "host:0", "host:65536", "host:http"} {
 		if err := CheckAddress(a); err == nil {

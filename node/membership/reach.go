@@ -19,17 +19,28 @@ func Unreachable(ctx context.Context, address string, err error) error {
 	if code != codes.Unavailable && code != codes.DeadlineExceeded {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, diagnosisTimeout)
-	defer cancel()
-	conn, cause := (&net.Dialer{}).DialContext(ctx, "tcp", address)
-	if cause != nil {
+	if cause := dialOnce(ctx, address); cause != nil {
 		return errors.New(dialFailure(cause))
 	}
-	_ = conn.Close()
 	if code == codes.DeadlineExceeded {
 		return errors.New("accepts connections, but does not respond in time: the process may be overloaded or paused")
 	}
 	return err
+}
+
+// dialOnce opens a TCP connection, and closes it again.
+func dialOnce(ctx context.Context, address string) error {
+	ctx, cancel := context.WithTimeout(ctx, diagnosisTimeout)
+	defer cancel()
+	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
+	if err == nil {
+		_ = conn.Close() // nothing was sent
+	}
+	return err
+}
+
+func timedOut(err error) bool {
+	return errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, context.DeadlineExceeded)
 }
 
 func dialFailure(err error) string {
@@ -39,7 +50,7 @@ func dialFailure(err error) string {
 		return fmt.Sprintf("cannot resolve host name %s: %s", lookup.Name, lookup.Err)
 	case errors.Is(err, syscall.ECONNREFUSED):
 		return "connection refused: no process listens at the address"
-	case errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, context.DeadlineExceeded):
+	case timedOut(err):
 		return "connection timed out: the machine is down, or a firewall drops packets"
 	}
 	return err.Error()

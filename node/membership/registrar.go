@@ -156,10 +156,20 @@ func (r *Registrar) checkNode(n *metapb.NodeRecord) error {
 // probe requests the identity of the node at the address. It waits for the connection until the timeout, because the new node's name may not be
 // in DNS caches yet.
 func (r *Registrar) probe(ctx context.Context, address string) (*clusterpb.IdentityResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, r.cfg.ProbeTimeout)
+	limit, cancel := context.WithTimeout(ctx, r.cfg.ProbeTimeout)
 	defer cancel()
-	return probe(ctx, r.cfg.Dial, address, grpc.WaitForReady(true))
+	id, err := probe(limit, r.cfg.Dial, address, grpc.WaitForReady(true))
+	if err == nil || isFinal(err) {
+		return id, err
+	}
+	if cause := dialOnce(ctx, address); cause != nil && !timedOut(cause) {
+		return nil, errors.New(dialFailure(cause))
+	}
+	return nil, fmt.Errorf("%w (%v)", errSilent, err)
 }
+
+// errSilent is a failed probe that does not prove the address wrong: a pause or a cut link has the same effect.
+var errSilent = errors.New("no answer")
 
 // update reads the node table, calls decide, and commits the change that it returns, until a commit succeeds. It returns the resulting records.
 // decide recognizes the writes of earlier attempts, so a retry resolves an ambiguous commit.
