@@ -114,12 +114,13 @@ func notDone(err error) bool {
 // rejectsRequest reports whether err rejects the request itself, so that a retry is useless. It comes from kv/eval, here or on another node.
 func rejectsRequest(err error) bool {
 	var (
-		stale   *base.StaleGeneration
-		refused *membership.Refused
-		dropped *base.KeyspaceDropped
-		typed   rpctypes.EtcdError
+		stale    *base.StaleGeneration
+		refused  *membership.Refused
+		declined *base.Refused
+		dropped  *base.KeyspaceDropped
+		typed    rpctypes.EtcdError
 	)
-	if errors.As(err, &stale) || errors.As(err, &refused) || errors.As(err, &dropped) {
+	if errors.As(err, &stale) || errors.As(err, &refused) || errors.As(err, &declined) || errors.As(err, &dropped) {
 		return true
 	}
 	code := codes.Unknown

@@ -80,6 +80,7 @@ func TestFailureOf(t *testing.T) {
 		{&base.NotLeader{Range: 4}, notDone},
 		{&base.RangeMoved{Range: 4}, notDone},
 		{&route.NoRange{}, notDone},
+		{&base.Refused{For: base.RefusedState, Reason: "too few nodes"}, refused},
 		{base.ErrStopped, notDone},
 		{membership.ErrNotInitialised, notDone},
 		{&membership.Joining{}, notDone},
