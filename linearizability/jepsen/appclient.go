@@ -2,13 +2,19 @@ package jepsen
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+
 	goclient "github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
 // An appClient behaves like an application: it uses Cairn's Go client, with a timeout of one second per call. Planned operations, such as a drain,
@@ -29,7 +35,7 @@ type appClient struct {
 	client *goclient.Client
 	group  *shardGroup   // if set, every other worker writes to its shards
 	pause  time.Duration // of each worker after each call
-	stop   chan struct{}
+	stop   context.CancelFunc
 	wg     sync.WaitGroup
 	calls  atomic.Int64
 
@@ -43,9 +49,12 @@ type appClient struct {
 }
 
 // newClient returns a Go client of the cluster.
-func (c *Cluster) newClient(keyspace string, dialTimeout time.Duration) (*goclient.Client, error) {
+func (c *Cluster) newClient(ctx context.Context, keyspace string, dialTimeout time.Duration) (*goclient.Client, error) {
+	addresses, options := c.reachable(ctx)
+	rand.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
 	return goclient.New(goclient.Config{
-		Endpoints:      endpoints(c),
+		Endpoints:      addresses,
+		DialOptions:    options,
 		Keyspace:       keyspace,
 		DialTimeout:    dialTimeout,
 		RequestTimeout: c.stretch(changeTimeout),
@@ -62,18 +71,22 @@ func (c *Cluster) newAppClient(ctx context.Context) (*appClient, error) {
 		}
 		c.appKeyspace.Store(uint64(id))
 	}
-	cl, err := c.newClient(appKeyspaceName, appTimeout/4)
+	cl, err := c.newClient(ctx, appKeyspaceName, appTimeout/4)
 	if err != nil {
 		return nil, err
 	}
-	k := &appClient{dialer: c.dialer, client: cl, group: c.group, pause: c.probePause(), stop: make(chan struct{})}
+	running, stop := context.WithCancel(context.WithoutCancel(ctx))
+	k := &appClient{dialer: c.dialer, client: cl, group: c.group, pause: c.probePause(), stop: stop}
 	if c.group != nil && c.sql == nil { // an old connection may still lead to a machine that has lost its power
 		own := *c.group
 		own.kv = newShardkvClient(own.routes)
 		k.group, k.ownsGroup = &own, true
 	}
 	for i := range appWorkers {
-		k.wg.Go(func() { k.work(i) })
+		k.wg.Go(func() { k.work(running, i) })
+	}
+	if c.machines != nil {
+		k.wg.Go(func() { k.runScripts(running, c) })
 	}
 	if err := k.waitForAll(ctx, time.Now()); err != nil {
 		k.end()
@@ -85,42 +98,65 @@ func (c *Cluster) newAppClient(ctx context.Context) (*appClient, error) {
 	return k, nil
 }
 
-func (k *appClient) work(i int) {
-	ctx := context.Background()
+func (k *appClient) work(ctx context.Context, i int) {
 	key := fmt.Sprint(appKeyspaceName, "/", i)
-	for n := 0; pause(ctx, k.stop, k.pause); n++ {
+	for n := 0; pause(ctx, nil, k.pause); n++ {
 		start := time.Now()
-		call, done := k.withTimeout(ctx, appTimeout)
-		var err error
-		what := "a put"
+		call, done := k.withTimeout(context.WithoutCancel(ctx), appTimeout)
+		what, err := "a write to a shard", error(nil)
 		if k.group != nil && i%2 == 1 {
 			err = k.group.probe(call, k.group.shards[n%len(k.group.shards)])
-		} else if n%appLeaseShare == 1 {
-			what = "a grant"
-			_, err = k.client.Grant(call, time.Second)
-		} else if n%2 == 0 {
-			_, err = k.client.Put(call, key, fmt.Append(nil, n))
 		} else {
-			what = "a get"
-			_, _, err = k.client.Get(call, key)
+			what, err = appRequest(call, k.client, key, n)
 		}
-		done()
-		k.calls.Add(1)
-		k.note(i, start, what, err)
+		if done(); k.note(start, what, err) {
+			k.mu.Lock()
+			k.last[i] = start
+			k.mu.Unlock()
+		}
 	}
 }
 
-func (k *appClient) note(i int, start time.Time, what string, err error) {
+// appRequest sends the nth request of a worker.
+func appRequest(ctx context.Context, client *goclient.Client, key string, n int) (what string, err error) {
+	switch {
+	case n%appLeaseShare == 1:
+		return "a grant", onlyError(client.Grant(ctx, time.Second))
+	case n%2 == 0:
+		return "a put", onlyError(client.Put(ctx, key, fmt.Append(nil, n)))
+	}
+	_, _, err = client.Get(ctx, key)
+	return "a get", err
+}
+
+// runScripts sends a request with a new client whenever a node logs something. Unlike the workers, such a client does
+// not know which nodes to avoid.
+func (k *appClient) runScripts(ctx context.Context, c *Cluster) {
+	for n := 0; c.awaitStep(ctx, func(e virtual.Event) bool { return e.Output != "" }) != nil; n++ {
+		start := time.Now()
+		client, err := c.newClient(ctx, appKeyspaceName, dialTimeout)
+		what := "a new client"
+		if err == nil {
+			what, err = appRequest(context.WithoutCancel(ctx), client, "script", n)
+			err = errors.Join(err, client.Close())
+		}
+		k.note(start, what+" of a script", err)
+	}
+}
+
+// note counts a call, and reports whether it has succeeded.
+func (k *appClient) note(start time.Time, what string, err error) bool {
+	k.calls.Add(1)
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.longest = max(k.longest, time.Since(start))
 	if err == nil {
-		k.last[i] = start
-		return
+		return true
 	}
 	if k.failed++; len(k.errors) < maxAppErrors {
 		k.errors = append(k.errors, fmt.Sprintf("%s at %s failed after %s: %v", what, start.UTC().Format("15:04:05.000"), time.Since(start).Round(time.Millisecond), err))
 	}
+	return false
 }
 
 // waitForAll waits until each worker has succeeded in a call that started after since.
@@ -144,7 +180,7 @@ func (k *appClient) waitForAll(ctx context.Context, since time.Time) error {
 }
 
 func (k *appClient) end() {
-	close(k.stop)
+	k.stop()
 	k.wg.Wait()
 	_ = k.client.Close() // no call is in progress
 	if k.ownsGroup {
@@ -176,5 +212,37 @@ func planned(name string, begin beginFunc) beginFunc {
 			c.stopAppClient(k, name)
 			return err
 		}, err
+	}
+}
+
+// balanceLoad acts as a load balancer in front of a node, until stop is called. It checks the health of the node once a
+// second, and relies on the result until the next check. It does not repeat a request.
+func (c *Cluster) balanceLoad(ctx context.Context, n *Node) (stop func()) {
+	if c.machines == nil || !c.onlyNemesis() {
+		return func() {}
+	}
+	running, cancel := context.WithCancel(ctx)
+	var balancer sync.WaitGroup
+	balancer.Go(func() {
+		for running.Err() == nil {
+			var health *healthpb.HealthCheckResponse
+			_ = c.callKV(ctx, n, func(ctx context.Context, k *nodeConn) (err error) { // an error means not serving
+				health, err = healthpb.NewHealthClient(k.conn).Check(ctx, &healthpb.HealthCheckRequest{})
+				return err
+			})
+			if pause(ctx, nil, time.Second); health.GetStatus() != healthpb.HealthCheckResponse_SERVING {
+				continue
+			}
+			err := c.callKV(ctx, n, func(ctx context.Context, k *nodeConn) error {
+				return onlyError(k.call(ctx, &pb.RangeRequest{Key: []byte(probeKey)}))
+			})
+			if err != nil && ctx.Err() == nil {
+				c.violated("no failed request", "a read through a load balancer at %s: %v", n.Name, err)
+			}
+		}
+	})
+	return func() {
+		cancel()
+		balancer.Wait()
 	}
 }

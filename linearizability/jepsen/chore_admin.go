@@ -170,7 +170,7 @@ func useRole(ctx context.Context, client *goclient.Client) error {
 func usePassword(ctx context.Context, c *Cluster, keyspace string) error {
 	ctx, cancel := c.withTimeout(ctx, watchTimeout)
 	defer cancel()
-	admin, err := c.newEtcdClient(keyspace, clientv3.Config{})
+	admin, err := c.newEtcdClient(ctx, keyspace, clientv3.Config{})
 	if err != nil {
 		return err
 	}
@@ -188,7 +188,7 @@ func usePassword(ctx context.Context, c *Cluster, keyspace string) error {
 		return err
 	}
 	login := clientv3.Config{Username: name, Password: password, TLS: &tls.Config{RootCAs: roots.RootCAs}}
-	user, err := c.newEtcdClient(keyspace, login)
+	user, err := c.newEtcdClient(ctx, keyspace, login)
 	if err != nil {
 		return err
 	}

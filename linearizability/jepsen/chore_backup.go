@@ -106,7 +106,7 @@ const Alone Capability = "alone"
 func recoverCluster(ctx context.Context, c *Cluster, r *base.Rand) error {
 	return withMirror(ctx, c, r, true, func(single *mirror) error {
 		return withMirror(ctx, c, r, false, func(sharded *mirror) error {
-			for range 1 + r.Int63n(2) {
+			for range oneOf(r, 1, 2, 2) {
 				d := &disaster{c: c, r: r, mirrors: []*mirror{single, sharded}}
 				if err := d.play(ctx); err != nil {
 					return err
@@ -122,6 +122,7 @@ type disaster struct {
 	c        *Cluster
 	r        *base.Rand
 	mirrors  []*mirror
+	dropped  string // a keyspace
 	lost     []int
 	survivor int // one of the others
 	lostIDs  []string
@@ -134,19 +135,9 @@ type disaster struct {
 }
 
 func (d *disaster) play(ctx context.Context) error {
-	for _, m := range d.mirrors {
-		if err := m.change(ctx, 12); err != nil {
-			return err
-		}
-	}
-	for _, step := range []func(context.Context) error{d.strike, d.makePlan} {
-		if err := step(ctx); err != nil {
-			return err
-		}
-	}
-	steps := []func(context.Context) error{d.apply, d.replaceLost, d.c.awaitHealth, d.verify}
+	steps := []func(context.Context) error{d.prepare, d.strike, d.makePlan, d.apply, d.replaceLost, d.heal, d.verify}
 	if oneIn(d.r, 4) {
-		steps = []func(context.Context) error{d.falseAlarm, d.c.awaitHealth, d.verify}
+		steps = []func(context.Context) error{d.prepare, d.strike, d.makePlan, d.falseAlarm, d.verify}
 	}
 	for _, step := range steps {
 		if err := step(ctx); err != nil {
@@ -156,15 +147,56 @@ func (d *disaster) play(ctx context.Context) error {
 	return nil
 }
 
+// prepare changes the mirrors, and chooses the nodes to lose. Sometimes a survivor misses the drop of a keyspace.
+func (d *disaster) prepare(ctx context.Context) error {
+	c := d.c
+	err := withMirror(ctx, c, d.r, false, func(doomed *mirror) error {
+		d.dropped = doomed.kv.Name()
+		if err := doomed.split(ctx); err != nil {
+			return err
+		}
+		for _, m := range d.mirrors {
+			if err := m.change(ctx, 12); err != nil {
+				return err
+			}
+		}
+		for _, m := range append(d.mirrors, doomed) { // with one replica, a range can be lost even among three nodes
+			if err := m.setReplicas(ctx, oneOf(d.r, "1", "1", "default")); err != nil {
+				return err
+			}
+		}
+		if err := c.awaitQuiet(ctx); err != nil { // every replica has the content of the mirrors
+			return err
+		}
+		if err := d.chooseLost(ctx); err != nil || oneIn(d.r, 3) {
+			return err
+		}
+		return c.Kill(d.survivor)
+	})
+	return errors.Join(err, c.Restart(ctx, d.survivor))
+}
+
+func (m *mirror) setReplicas(ctx context.Context, n string) error {
+	return m.c.insist(ctx, m.r, "policy set --keyspace %s replicas=%s", m.kv.Name(), n)
+}
+
+// heal gives the mirrors their replicas back, and waits until the cluster is healthy.
+func (d *disaster) heal(ctx context.Context) error {
+	for _, m := range d.mirrors {
+		if err := m.setReplicas(ctx, "default"); err != nil {
+			return err
+		}
+	}
+	returned := &mirror{c: d.c} // if the survivor has missed the drop
+	if err := returned.connect(ctx, d.dropped); err != nil {
+		return err
+	}
+	return errors.Join(returned.drop(ctx), returned.client.Close(), d.c.awaitHealth(ctx))
+}
+
 // strike cuts the power of all machines while a client writes, and restarts a minority.
 func (d *disaster) strike(ctx context.Context) (err error) {
 	c := d.c
-	if err := c.awaitQuiet(ctx); err != nil { // every replica has the content of the mirrors
-		return err
-	}
-	if err := d.chooseLost(ctx); err != nil {
-		return err
-	}
 	d.byID = make(map[uint64]*Node)
 	for i, n := range c.Nodes {
 		record, err := c.nodeRecord(ctx, n)
@@ -180,14 +212,14 @@ func (d *disaster) strike(ctx context.Context) (err error) {
 	clients.Go(func() { countUp(writing, d.mirrors[0].client.KV) })
 	r := base.NewRand(d.r.Uint64())
 	clients.Go(func() { _ = liveKeyspace(writing, c, r) }) // it leaves a keyspace in any stage of its life
-	pause(ctx, nil, time.Duration(d.r.Int63n(int64(c.stretch(4*time.Second)))))
+	pause(ctx, nil, time.Duration(d.r.Int63n(int64(c.stretch(oneOf(d.r, time.Second, 4*time.Second))))))
 	for i := range c.Nodes {
 		err = errors.Join(err, c.losePower(i))
 	}
 	stop()
 	clients.Wait()
 	for _, m := range d.mirrors { // the first write on a connection to a rebooted machine would be ambiguous
-		err = errors.Join(err, m.client.Close(), m.connect(m.kv.Name()))
+		err = errors.Join(err, m.client.Close(), m.connect(ctx, m.kv.Name()))
 	}
 	for _, i := range without(c.Len(), d.lost) {
 		err = errors.Join(err, c.Restart(ctx, i))
@@ -312,7 +344,7 @@ func (d *disaster) falseAlarm(ctx context.Context) (err error) {
 	}
 	steps := d.steps
 	d.steps = nil
-	if err = errors.Join(err, d.c.awaitHealth(ctx), d.mirrors[0].put(ctx), d.c.awaitQuiet(ctx)); err != nil {
+	if err = errors.Join(err, d.heal(ctx), d.mirrors[0].put(ctx), d.c.awaitQuiet(ctx)); err != nil {
 		return err
 	}
 	for _, step := range steps {
@@ -320,7 +352,7 @@ func (d *disaster) falseAlarm(ctx context.Context) (err error) {
 			if d.applyAt(ctx, n) == nil {
 				return wrongf("%s accepts a plan although %s was written since", n.Name, step.Keyspace)
 			}
-			return n.start()
+			return errors.Join(n.start(), d.c.awaitHealth(ctx))
 		}
 	}
 	return nil

@@ -42,7 +42,7 @@ func compete(ctx context.Context, c *Cluster, r *base.Rand) error {
 
 // compete uses several sessions of one client, one after the other, beside one that lasts.
 func (k *contest) compete(ctx context.Context, r *base.Rand) (err error) {
-	client, err := k.c.newClient(appKeyspaceName, dialTimeout)
+	client, err := k.c.newClient(ctx, appKeyspaceName, dialTimeout)
 	if err != nil {
 		return err
 	}
@@ -114,11 +114,12 @@ func (k *contest) acquired(s *goclient.Session, token int64) error {
 }
 
 // newEtcdClient returns etcd's own client, for a keyspace.
-func (c *Cluster) newEtcdClient(keyspace string, cfg clientv3.Config) (*clientv3.Client, error) {
+func (c *Cluster) newEtcdClient(ctx context.Context, keyspace string, cfg clientv3.Config) (*clientv3.Client, error) {
 	inKeyspace := func(ctx context.Context) context.Context {
 		return metadata.AppendToOutgoingContext(ctx, base.KeyspaceHeader, keyspace)
 	}
-	cfg.Endpoints, cfg.Logger, cfg.DialTimeout = endpoints(c), zap.NewNop(), c.stretch(statusTimeout)
+	cfg.Endpoints, _ = c.reachable(ctx) // this client uses no other addresses
+	cfg.Logger, cfg.DialTimeout = zap.NewNop(), c.stretch(statusTimeout)
 	cfg.DialOptions = []grpc.DialOption{
 		grpc.WithChainUnaryInterceptor(func(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn,
 			invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
@@ -143,7 +144,7 @@ func useEtcdClient(ctx context.Context, c *Cluster, r *base.Rand) error {
 	ctx, cancel := c.withTimeout(ctx, watchTimeout)
 	defer cancel()
 	return withMirror(ctx, c, r, oneIn(r, 2), func(m *mirror) error {
-		client, err := c.newEtcdClient(m.kv.Name(), clientv3.Config{})
+		client, err := c.newEtcdClient(ctx, m.kv.Name(), clientv3.Config{})
 		if err != nil {
 			return err
 		}

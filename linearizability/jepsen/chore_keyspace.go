@@ -48,7 +48,7 @@ const mirrorTTL = 10 * time.Hour
 // withMirror creates a keyspace, calls use, and drops the keyspace.
 func withMirror(ctx context.Context, c *Cluster, r *base.Rand, single bool, use func(*mirror) error) error {
 	m := &mirror{c: c, r: r, sharded: !single, keys: make(map[string]mirrored), unseen: make(map[string][]mirrored)}
-	if err := m.connect(c.newName("mirror")); err != nil {
+	if err := m.connect(ctx, c.newName("mirror")); err != nil {
 		return err
 	}
 	err := m.create(ctx)
@@ -70,8 +70,8 @@ func (m *mirror) create(ctx context.Context) error {
 	})
 }
 
-func (m *mirror) connect(keyspace string) error {
-	client, err := m.c.newClient("", dialTimeout)
+func (m *mirror) connect(ctx context.Context, keyspace string) error {
+	client, err := m.c.newClient(ctx, "", dialTimeout)
 	if err == nil {
 		m.client, m.kv = client, client.Keyspace(keyspace)
 	}
@@ -251,6 +251,16 @@ func (m *mirror) revoke(ctx context.Context) error {
 		return err
 	}
 	return m.write(ctx, "revocation", changes, func() (int64, error) { return 0, m.kv.Revoke(ctx, id) })
+}
+
+// split gives a new sharded keyspace two to four ranges.
+func (m *mirror) split(ctx context.Context) error {
+	for _, key := range some(m.r, []string{"c", "e", "g", "j"}, 1+m.r.Int63n(3)) {
+		if _, _, err := m.client.SplitRange(ctx, m.kv.Name(), key); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // reshape splits or merges ranges, or converts the keyspace. The cluster may refuse, and the content stays the same.

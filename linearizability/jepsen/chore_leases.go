@@ -31,13 +31,11 @@ func together(r *base.Rand, n int, do func(r *base.Rand) error) error {
 // churnLeases lets many clients grant, use and revoke leases at the same time, in a keyspace with several ranges.
 func churnLeases(ctx context.Context, c *Cluster, r *base.Rand) error {
 	return withMirror(ctx, c, r, false, func(m *mirror) error {
-		for _, key := range some(r, []string{"c", "e", "g", "j"}, 1+r.Int63n(3)) {
-			if _, _, err := m.client.SplitRange(ctx, m.kv.Name(), key); err != nil {
-				return err
-			}
+		if err := m.split(ctx); err != nil {
+			return err
 		}
 		// A range admits one transaction over several ranges at a time, and each takes some round trips.
-		clients := max(2, 24/(1+int(c.roundTrip/(4*time.Millisecond))))
+		clients := max(1, 24/(1+int(c.roundTrip/(4*time.Millisecond))))
 		return together(r, clients, func(r *base.Rand) (err error) {
 			for turn := 0; turn < 2 && err == nil; turn++ {
 				err = m.liveLease(ctx, r)
@@ -99,7 +97,7 @@ func useServices(ctx context.Context, c *Cluster, r *base.Rand) error {
 	ctx, cancel := c.withTimeout(ctx, watchTimeout)
 	defer cancel()
 	return withMirror(ctx, c, r, oneIn(r, 2), func(m *mirror) error {
-		client, err := c.newEtcdClient(m.kv.Name(), clientv3.Config{})
+		client, err := c.newEtcdClient(ctx, m.kv.Name(), clientv3.Config{})
 		if err != nil {
 			return err
 		}

@@ -4,9 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
+
+	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -58,33 +62,63 @@ const (
 	choreTimeout = 10 * time.Minute
 )
 
-// startChores repeats each chore until stop is called, which waits for the current runs.
+// startChores repeats each chore until stop is called, which waits for the current runs. In virtual time, a chore
+// starts when a node makes a rare step, and often talks only to that node.
 func (r *run) startChores(ctx context.Context, rand *base.Rand) (stop func()) {
-	stopped := make(chan struct{})
+	idle, stopped := context.WithCancel(ctx)
 	var all sync.WaitGroup
 	for _, chore := range r.Chores {
-		rand := base.NewRand(rand.Uint64())
+		c, rand := r.cluster, base.NewRand(rand.Uint64())
 		all.Go(func() {
-			for runs := int64(1); pause(ctx, stopped, time.Duration(rand.Int63n(runs*int64(choreInterval)))); runs++ {
-				_ = r.doChore(ctx, chore, rand) // a fault may be the cause
+			for runs := int64(1); pause(idle, nil, time.Duration(rand.Int63n(runs*int64(choreInterval)))); runs++ {
+				var gateway *Node
+				if c.machines != nil {
+					gateway = oneOf(rand, nil, c.awaitRareStep(idle, rand))
+				}
+				if idle.Err() == nil {
+					_ = c.doChore(through(ctx, gateway), chore, rand) // a fault may be the cause
+				}
 			}
 		})
 	}
 	return func() {
-		close(stopped)
+		stopped()
 		all.Wait()
 	}
 }
 
+type gatewayKey struct{}
+
+// through returns a context in which new clients can reach only one node; all if it is nil.
+func through(ctx context.Context, gateway *Node) context.Context {
+	return context.WithValue(ctx, gatewayKey{}, gateway)
+}
+
+// reachable returns the endpoints and the options for a new client.
+func (c *Cluster) reachable(ctx context.Context) ([]string, []grpc.DialOption) {
+	gateway, _ := ctx.Value(gatewayKey{}).(*Node)
+	if gateway == nil {
+		return endpoints(c), nil
+	}
+	firewall := func(ctx context.Context, address string) (net.Conn, error) {
+		if address != gateway.ClientAddr {
+			return nil, syscall.ECONNREFUSED
+		}
+		return new(net.Dialer).DialContext(ctx, "tcp", address)
+	}
+	return []string{gateway.ClientAddr}, []grpc.DialOption{grpc.WithContextDialer(firewall)}
+}
+
 // doChore runs a chore once, and records a wrong result. It returns other errors.
-func (r *run) doChore(ctx context.Context, chore Chore, rand *base.Rand) error {
-	ctx, cancel := r.withTimeout(ctx, choreTimeout)
+func (c *Cluster) doChore(ctx context.Context, chore Chore, rand *base.Rand) error {
+	ctx, cancel := c.withTimeout(ctx, choreTimeout)
 	defer cancel()
-	r.Logger.Info("chore started", "chore", chore.Name)
-	err := chore.Do(ctx, r.cluster, rand)
-	r.Logger.Info("chore ended", "chore", chore.Name, "error", err)
+	addresses, _ := c.reachable(ctx)
+	c.logger.Info("chore started", "chore", chore.Name, "endpoints", addresses)
+	err := chore.Do(ctx, c, rand)
+	c.logger.Info("chore ended", "chore", chore.Name, "error", err)
 	if _, wrong := errors.AsType[*wrongResult](err); wrong {
-		r.cluster.violated("chore "+chore.Name, "%v", err)
+		c.violated("chore "+chore.Name, "%v", err)
 		return nil
 	}
 	return err
@@ -113,7 +147,7 @@ func (r *run) finishChores(ctx context.Context) {
 	}
 	c.calmSince.Store(0) // a finale may inject faults
 	for _, chore := range slices.Concat(r.Chores, r.Finale) {
-		check("chore "+chore.Name+" succeeds without faults", func() error { return r.doChore(ctx, chore, rand) })
+		check("chore "+chore.Name+" succeeds without faults", func() error { return c.doChore(ctx, chore, rand) })
 	}
 	if c.machines != nil {
 		check("nodes stop gracefully", c.stopAll)

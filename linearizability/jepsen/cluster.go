@@ -16,8 +16,6 @@ import (
 	"syscall"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
@@ -46,6 +44,9 @@ type Config struct {
 	// RoundTrip is the latency between zones. It needs a World.
 	RoundTrip time.Duration
 	Logger    *slog.Logger
+
+	formation   round   // injected while the nodes start
+	firstChores []Chore // each runs once, as soon as some node serves
 }
 
 // Cluster is a set of nodes that run as processes on this machine. Its methods are safe for concurrent use.
@@ -70,9 +71,12 @@ type Cluster struct {
 	concurrent  atomic.Bool    // concurrent nemeses are active
 	calmSince   atomic.Int64   // Unix nanoseconds at which the heal of the only fault began; 0 after that of several
 	clockFaults atomic.Bool    // a nemesis has changed a clock, which then stays wrong
+	forming     atomic.Bool    // the nemeses of Config.formation are being injected
 	rotations   atomic.Int64   // of the CA
 	lastName    atomic.Int64   // of the keyspaces, users and files of chores
 	appKeyspace atomic.Uint64  // keyspace of application clients; 0 if not created yet
+
+	clocksWereWrong atomic.Bool // they are correct again, but revisions may stay ahead of them
 
 	mu         sync.Mutex
 	operations operationCounts
@@ -158,20 +162,15 @@ func (c *Cluster) startNodes(ctx context.Context) error {
 			n.token = strings.TrimSpace(token)
 		}
 	}
-	start := (*Node).start
+	var err error
 	if c.machines != nil {
-		start = func(n *Node) error { return c.startRoughly(ctx, n) }
-		for _, n := range c.allNodes() {
-			if n.args[0] == "start" {
-				n.args = append(n.args, "--config-file", "document="+fileDocument+",path="+n.configFile())
-			}
+		err = c.form(ctx)
+	} else {
+		for _, n := range c.Nodes {
+			err = errors.Join(err, n.start())
 		}
 	}
-	var all errgroup.Group
-	for _, n := range c.Nodes {
-		all.Go(func() error { return start(n) })
-	}
-	if err := all.Wait(); err != nil || !c.config.Secure {
+	if err != nil || !c.config.Secure {
 		return err
 	}
 	return c.logIn(ctx)

@@ -81,16 +81,6 @@ func (v virtualLinks) shape(from, to int, rule LinkRule) error {
 
 func (v virtualLinks) unshape(from, to int) error { return v.shape(from, to, LinkRule{}) }
 
-// startRoughly starts one of the first nodes at a random time. Sometimes its machine loses power soon afterwards.
-func (c *Cluster) startRoughly(ctx context.Context, n *Node) error {
-	pause(ctx, nil, rand.N(time.Second)*time.Duration(rand.IntN(2)))
-	if err := n.start(); err != nil || rand.IntN(2*c.Len()) != 0 {
-		return err
-	}
-	pause(ctx, nil, rand.N(c.stretch(2*time.Second)))
-	return errors.Join(c.losePower(n.Index), n.start())
-}
-
 // machineNemeses disturb simulated machines.
 func machineNemeses() []Nemesis {
 	row := func(name, class, about string, begin beginFunc) Nemesis {
@@ -106,14 +96,19 @@ func machineNemeses() []Nemesis {
 		row("pause-at-step", "F03", "pauses a node in the middle of a rare step", hold(atRareStep)),
 		row("pause-own-leader", "F03", "pauses the leader of one of Cairn's own ranges", hold(ownLeader)),
 		row("starve-one", "F03", "a machine is overloaded", starve(one)),
+		row("starve-at-step", "F03", "a machine is overloaded from the middle of a rare step", starve(atRareStep)),
 		row("starve-all", "F03", "all machines are overloaded", starve(everyNode)),
 		row("isolate-at-step", "F04", "isolates a node in the middle of a rare step", cut(isolated(atRareStep))),
 		row("isolate-own-leader", "F04", "isolates the leader of one of Cairn's own ranges", cut(isolated(ownLeader))),
 		row("reset-connections", "F06", "all connections of a machine break", resetConnections),
 		row(lateClients, "F06", "connections of clients break, and their last requests arrive late", breakLate(false)),
 		row("late-peers", "F06", "the same for the connections between nodes", breakLate(true)),
+		row("machine-clock", "F08", "a machine's clock is wrong by up to two days, until NTP sets it", setClocks(one)),
+		row(wrongClocks, "F11", "the same for all machines, which may agree on the wrong time", setClocks(everyNode)),
 		row("machine-disk-stall", "F09", "all syncs of a machine block", stallDisk(one)),
 		row("machine-disk-stall-at-step", "F09", "the same, in the middle of a rare step", stallDisk(atRareStep)),
+		{Name: "reset-agent", Class: "F06", About: "a node loses its connection to the database, which does not notice",
+			Needs: []Capability{Virtual, Agents}, Begin: resetAgent},
 		// On a full disk, shardkv ends with a panic, which would end all simulated processes.
 		{Name: "machine-disk-full", Class: "F09", About: "no file of a machine can grow",
 			Needs: []Capability{Virtual, Alone}, Begin: fillMachineDisk},
@@ -165,6 +160,42 @@ func resetConnections(_ context.Context, c *Cluster, r *base.Rand) (string, func
 	return "reset the connections of " + c.names(chosen), nil, nil
 }
 
+func resetAgent(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	return apart("reset the connection to the agent of", func(n *Node) error {
+		c.machines[n.Index].ResetUnixConnections()
+		return nil
+	})(ctx, c, r)
+}
+
+const wrongClocks = "machine-clocks"
+
+// setClocks returns a nemesis that sets the wall clocks of machines to a wrong time. The heal corrects them.
+func setClocks(choose chooseNodes) beginFunc {
+	return func(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+		chosen, err := choose(ctx, c, r)
+		const most = 48 * time.Hour
+		var wrongBy []time.Duration
+		for agree := oneIn(r, 2); len(wrongBy) < len(chosen); {
+			d := time.Duration(r.Int63n(int64(2*most))) - most
+			if c.config.Secure && c.forming.Load() { // correcting a slow clock would let the first join token expire
+				d = d.Abs()
+			}
+			if agree && len(wrongBy) > 0 {
+				d = wrongBy[0]
+			}
+			c.machines[chosen[len(wrongBy)]].SetClock(d)
+			wrongBy = append(wrongBy, d.Round(time.Second))
+		}
+		c.clocksWereWrong.Store(true)
+		return fmt.Sprintf("the clocks of %s are wrong by %v", c.names(chosen), wrongBy), func(context.Context) error {
+			for _, i := range chosen {
+				c.machines[i].SetClock(0)
+			}
+			return nil
+		}, err
+	}
+}
+
 const lateClients = "late-clients"
 
 // breakLate sets virtual.Link.Breaks for the links from clients, or from nodes, to all nodes.
@@ -214,24 +245,48 @@ func ownLeader(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
 // stepTimeout limits the wait for a rare step.
 const stepTimeout = 8 * time.Second
 
-// atRareStep waits until a node logs a message or changes a directory, and chooses that node at once. The more often
-// the same has happened in this run, the less likely it is chosen. If nothing happens, it chooses any node.
+// atRareStep chooses a node at once when it makes a rare step. If none does, it chooses any node.
 func atRareStep(ctx context.Context, c *Cluster, r *base.Rand) ([]int, error) {
-	chosen, waiting := make(chan struct{}), true
-	node := -1
+	if n := c.awaitRareStep(ctx, r); n != nil {
+		return []int{n.Index}, nil
+	}
+	return one(ctx, c, r)
+}
+
+// awaitRareStep waits until a node logs a message or changes a directory. The more often the same has happened in this
+// run, the more likely it waits for another step. It returns nil after stepTimeout.
+func (c *Cluster) awaitRareStep(ctx context.Context, r *base.Rand) *Node {
+	ctx, cancel := context.WithTimeout(ctx, stepTimeout)
+	defer cancel()
+	if c.forming.Load() { // every step is new, so the first would always be chosen
+		left := r.Int63n(formationMessages * int64(c.Len()))
+		return c.awaitStep(ctx, func(e virtual.Event) bool {
+			if e.Output != "" {
+				left--
+			}
+			return left < 0
+		})
+	}
+	return c.awaitStep(ctx, func(e virtual.Event) bool { return r.Int63n(int64(2+c.steps[stepName(e)]/2)) == 0 })
+}
+
+// awaitStep returns the first node that makes a step for which is returns true; nil if ctx ends before. is must neither
+// block nor take a lock.
+func (c *Cluster) awaitStep(ctx context.Context, is func(virtual.Event) bool) (chosen *Node) {
+	found, waiting := make(chan struct{}), true
 	c.config.World.Observe(func(e virtual.Event) bool {
-		i := slices.Index(c.machines[:c.Len()], e.Machine)
-		if waiting && i >= 0 && r.Int63n(int64(2+c.steps[stepName(e)]/2)) == 0 {
-			node, waiting = i, false
-			close(chosen)
+		if i := slices.Index(c.machines[:c.Len()], e.Machine); waiting && i >= 0 && is(e) {
+			chosen, waiting = c.Nodes[i], false
+			close(found)
 		}
 		return waiting
 	})
-	pause(ctx, chosen, stepTimeout)
-	if waiting = false; node < 0 {
-		return one(ctx, c, r)
+	select {
+	case <-found:
+	case <-ctx.Done():
 	}
-	return []int{node}, nil
+	waiting = false
+	return chosen
 }
 
 // countSteps counts the steps of the nodes from now on.

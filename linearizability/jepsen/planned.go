@@ -82,6 +82,7 @@ func (c *Cluster) decommissionNode(ctx context.Context, nemesis string, n *Node)
 		return "", err
 	}
 	n.expectExit(true) // a node exits when it learns that it has left
+	defer c.balanceLoad(ctx, n)()
 	err = c.runOperation(ctx, &metapb.Operation{Kind: metapb.OperationKind_OPERATION_KIND_DECOMMISSION, Nodes: []uint64{r.NodeId}})
 	if what, err = c.countOperation(nemesis, err); err != nil || what != "" {
 		if what != "" {

@@ -220,6 +220,9 @@ func (r *run) round(ctx context.Context, rd round, l *clientPool, rand *base.Ran
 			admin.paused.Store(true)
 			defer admin.paused.Store(false)
 		}
+		if r.cluster.machines != nil && r.cluster.group != nil && !slices.ContainsFunc(rd.Nemeses, needsHealth) {
+			defer r.cluster.checkFencing(ctx, rand)()
+		}
 	}
 	for _, n := range rd.Nemeses {
 		at := r.now()

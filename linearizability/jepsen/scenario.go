@@ -3,6 +3,7 @@ package jepsen
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -27,6 +28,8 @@ type Scenario struct {
 	Database        Database `json:"database,omitempty"`
 	RoundTripMillis int64    `json:"round_trip_ms,omitempty"` // between zones
 	Flags           []string `json:"flags,omitempty"`         // of cairn start
+	Formation       Round    `json:"formation,omitzero"`      // injected while the nodes start
+	FirstChores     []string `json:"first_chores,omitempty"`  // each runs once, as soon as some node serves
 	Workloads       []string `json:"workloads"`
 	Chores          []string `json:"chores,omitempty"`
 	Rounds          []Round  `json:"rounds"`
@@ -73,7 +76,23 @@ func Draw(seed uint64, nodes int) Scenario {
 	s.Finale = slices.DeleteFunc(s.Finale, func(name string) bool { return slices.Contains(s.Chores, name) })
 	s.Finale = append(s.Finale, s.drawChores(r, AllFinales(), r.Int63n(2))...)
 	s.drawRounds(r)
+	s.drawFormation(r)
 	return s
+}
+
+func (s *Scenario) drawFormation(r *base.Rand) {
+	if oneIn(r, 3) {
+		s.Formation.Nemeses = []string{wrongClocks}
+	}
+	if !oneIn(r, 4) {
+		s.Formation.Nemeses = append(s.Formation.Nemeses, oneOf(r, formationNemeses...))
+	}
+	if len(s.Formation.Nemeses) > 0 {
+		s.Formation.HoldMillis = 100 << r.Int63n(8)
+	}
+	if !s.Secure { // otherwise, clients have no certificate yet
+		s.FirstChores = s.drawChores(r, AllChores(), 1)
+	}
 }
 
 // drawSize returns a number of nodes. The cost grows with its square, and three nodes suffice for most failures
@@ -125,11 +144,14 @@ func needsHealth(n Nemesis) bool { return n.Class == "F11" || n.Class == rangeCl
 func (s *Scenario) drawRounds(r *base.Rand) {
 	all, _ := runnable(AllNemeses(), s.missing())
 	faults := some(r, slices.DeleteFunc(slices.Clone(all), needsHealth), 2+r.Int63n(4))
-	changes := some(r, slices.DeleteFunc(all, func(n Nemesis) bool { return !needsHealth(n) }), 1+r.Int63n(2))
+	changes := slices.DeleteFunc(slices.Clone(all), func(n Nemesis) bool { return !needsHealth(n) })
+	changes = some(r, changes, 1+r.Int63n(2))
 	changes = append(changes, oneOf(r, operatorNemeses()...))
 	if oneIn(r, 3) { // no other fault affects the retries of clients
 		faults = append(faults, Nemesis{Name: lateClients})
 	}
+	ofAgents := slices.DeleteFunc(all, func(n Nemesis) bool { return !slices.Contains(n.Needs, Agents) })
+	faults = append(faults, some(r, ofAgents, 2)...) // few scenarios can run them
 	rounds := 4 + int(r.Int63n(3))
 	for i, recovered := 0, true; i < rounds; i++ {
 		round := Round{HoldMillis: 100 << r.Int63n(7), Hurried: i < rounds-1 && oneIn(r, 4)}
@@ -186,6 +208,34 @@ func named[T any](s *Scenario, all []T, names []string, describe func(T) (string
 	return out, nil
 }
 
+func describeChore(c Chore) (string, []Capability)     { return c.Name, c.Needs }
+func describeNemesis(n Nemesis) (string, []Capability) { return n.Name, n.Needs }
+
+// config returns the configuration of a scenario's cluster, or the reason why it is invalid.
+func (s *Scenario) config() (cfg Config, err error) {
+	cfg = Config{
+		Nodes:     s.Nodes,
+		Dir:       "/cluster",
+		Database:  s.Database,
+		Secure:    s.Secure,
+		Flags:     s.Flags,
+		RoundTrip: time.Duration(s.RoundTripMillis) * time.Millisecond,
+		formation: round{Hold: time.Duration(s.Formation.HoldMillis) * time.Millisecond},
+	}
+	for _, name := range s.Formation.Nemeses {
+		if name != wrongClocks && !slices.Contains(formationNemeses, name) {
+			return cfg, fmt.Errorf("%s needs a running cluster: use %s or %v", name, wrongClocks, formationNemeses)
+		}
+	}
+	if s.Secure && len(s.FirstChores) > 0 {
+		return cfg, errors.New("a secure cluster cannot have first chores, because clients have no certificate yet")
+	}
+	if cfg.formation.Nemeses, err = named(s, AllNemeses(), s.Formation.Nemeses, describeNemesis); err == nil {
+		cfg.firstChores, err = named(s, AllChores(), s.FirstChores, describeChore)
+	}
+	return cfg, err
+}
+
 // plan returns the options and the only stage of a scenario, or the reason why it is invalid.
 func (s *Scenario) plan() (o Options, only stage, err error) {
 	const maxNodes = 200 // each needs an address
@@ -195,8 +245,6 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 	if !slices.Contains([]Database{"", Embedded, Agent, Mixed}, s.Database) {
 		return o, only, fmt.Errorf("unknown database %q: use embedded, agent or mixed", s.Database)
 	}
-	describeChore := func(c Chore) (string, []Capability) { return c.Name, c.Needs }
-	describeNemesis := func(n Nemesis) (string, []Capability) { return n.Name, n.Needs }
 	describeKind := func(k linearizability.Kind) (string, []Capability) { return k.Name, nil }
 	if o.Workloads, err = named(s, workloads.Kinds(), s.Workloads, describeKind); err != nil {
 		return o, only, err
@@ -227,13 +275,15 @@ func (s *Scenario) plan() (o Options, only stage, err error) {
 // Validate returns the reason why a scenario cannot be played, if there is one.
 func (s *Scenario) Validate() error {
 	_, _, err := s.plan()
-	return err
+	_, errConfig := s.config()
+	return cmp.Or(err, errConfig)
 }
 
 // play runs a scenario in a world, and writes its report into the working directory.
 func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) {
 	o, only, err := s.plan()
-	if err != nil {
+	cfg, errConfig := s.config()
+	if err = cmp.Or(err, errConfig); err != nil {
 		return nil, err
 	}
 	web, err := net.Listen("tcp", webAddress)
@@ -247,16 +297,8 @@ func (s *Scenario) play(w *virtual.World, logger *slog.Logger) (*Report, error) 
 	}))
 	ctx := context.Background()
 	logger.Info("scenario started", "timing", w)
-	c, err := Start(ctx, Config{
-		Nodes:     s.Nodes,
-		Dir:       "/cluster",
-		Database:  s.Database,
-		Secure:    s.Secure,
-		Flags:     s.Flags,
-		World:     w,
-		RoundTrip: time.Duration(s.RoundTripMillis) * time.Millisecond,
-		Logger:    logger,
-	})
+	cfg.World, cfg.Logger = w, logger
+	c, err := Start(ctx, cfg)
 	if err != nil {
 		return &Report{Failures: []Failure{{-1, "the cluster starts", err.Error()}}}, nil
 	}
@@ -272,6 +314,7 @@ func (s Scenario) String() string {
 	var b strings.Builder
 	fmt.Fprintf(&b, "seed %d: %d nodes, secure %t, database %q, round trip %d ms, flags %v\n",
 		s.Seed, s.Nodes, s.Secure, s.Database, s.RoundTripMillis, s.Flags)
+	fmt.Fprintf(&b, "formation %v, first chores %v\n", s.Formation.Nemeses, s.FirstChores)
 	fmt.Fprintf(&b, "workloads %v, chores %v, finale %v\nrounds:", s.Workloads, s.Chores, s.Finale)
 	for _, rd := range s.Rounds {
 		fmt.Fprintf(&b, " %s(%.1fs)", strings.Join(rd.Nemeses, "+"), float64(rd.HoldMillis)/1000)

@@ -59,6 +59,7 @@ func TestInvalidScenarioFiles(t *testing.T) {
 		`{` + valid + `, "database": "postgres"}`:              "unknown database",
 		`{` + valid + `, "chores": ["users"]}`:                 "needs the capability secure",
 		`{` + valid + `, "rounds": [{"nemeses": ["rain"]}]}`:   `unknown name "rain"`,
+		`{` + valid + `, "formation": {"nemeses": ["moves"]}}`: "needs a running cluster",
 		`{` + valid + `, "rounds": [{"hold_ms": 1}]}`:          "round 1 has no nemesis",
 		`{` + valid + `, "rounds": [{"nemeses": ["splits"]}]}`: "needs the capability ranges",
 	} {

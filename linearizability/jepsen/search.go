@@ -169,6 +169,8 @@ func (s Scenario) reductions() (all []Scenario) {
 	add(s.RoundTripMillis > 0, func(s *Scenario) { s.RoundTripMillis = 0 })
 	add(len(s.Flags) > 0, func(s *Scenario) { s.Flags = nil })
 	add(len(s.Finale) > 0, func(s *Scenario) { s.Finale = nil })
+	add(len(s.Formation.Nemeses) > 0, func(s *Scenario) { s.Formation = Round{} })
+	add(len(s.FirstChores) > 0, func(s *Scenario) { s.FirstChores = nil })
 	for i := range s.Chores {
 		add(true, func(s *Scenario) { s.Chores = except(s.Chores, i) })
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"os"
 	"path/filepath"
@@ -134,8 +135,13 @@ func (c *Cluster) createShardGroup(ctx context.Context, cfg Config) (err error) 
 	if cfg.Database == Postgres {
 		g.shards = shardIDs(postgresShards)
 	}
-	if g.cairn, err = c.newClient("", dialTimeout); err != nil {
+	if g.cairn, err = c.newClient(ctx, "", dialTimeout); err != nil {
 		return err
+	}
+	if c.machines != nil && rand.IntN(2) == 0 {
+		if err := c.rehearseGroup(ctx, g.cairn, base.NewRand(rand.Uint64())); err != nil {
+			return errors.Join(err, g.cairn.Close())
+		}
 	}
 	record, err := g.cairn.CreateShardGroup(ctx, groupName, goclient.ShardGroupOptions{Shards: uint32(len(g.shards))})
 	if err == nil {

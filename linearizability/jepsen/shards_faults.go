@@ -8,6 +8,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -56,6 +57,39 @@ func (c *Cluster) checkFailover(ctx context.Context, after string, ids []shard.I
 	defer cancel()
 	if err := c.group.waitServing(soon, ids); err != nil {
 		c.violated("shards with a majority serve", "%s; %s later %v", after, zoneTimeout, err)
+	}
+}
+
+const (
+	// fencingShards is the number of shards that checkFencing uses: enough that most nodes lead one of them.
+	fencingShards = 6
+	// fencingTime is longer than a failover.
+	fencingTime = 2 * time.Second
+)
+
+// checkFencing writes to some shards for a moment, and after each write reads from random copies. A former leader that
+// still serves returns an older state. The workloads are too sparse to notice that. wait returns after the end.
+func (c *Cluster) checkFencing(ctx context.Context, r *base.Rand) (wait func()) {
+	ctx, cancel := c.withTimeout(ctx, fencingTime)
+	var all sync.WaitGroup
+	for _, id := range some(r, c.group.shards, fencingShards) {
+		r := base.NewRand(r.Uint64())
+		all.Go(func() {
+			for pause(ctx, nil, time.Duration(r.Int63n(int64(c.stretch(400*time.Millisecond))))) {
+				written, err := c.group.kv.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(probeKey)}}})
+				for i := 0; i < 2 && err == nil; i++ {
+					read, failure := c.group.kv.doStale(ctx, id, &kvpb.Txn{ReadFrom: []byte("a"), ReadTo: []byte("b")})
+					if failure == nil && read.Offset < written.Offset {
+						c.violated("only one copy serves", "shard %d: a read returns offset %d after a write at %d",
+							id, read.Offset, written.Offset)
+					}
+				}
+			}
+		})
+	}
+	return func() {
+		all.Wait()
+		cancel()
 	}
 }
 

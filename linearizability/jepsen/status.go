@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability/virtual"
 )
 
@@ -41,8 +42,10 @@ func (c *Cluster) noProblem(ctx context.Context) error {
 			return err
 		}
 		causes = slices.DeleteFunc(causes, func(cause string) bool {
-			return c.clockFaults.Load() &&
-				(strings.Contains(cause, "the clock of") || strings.Contains(cause, "ahead of the time"))
+			if strings.Contains(cause, "ahead of the time") {
+				return c.clockFaults.Load() || c.clocksWereWrong.Load()
+			}
+			return c.clockFaults.Load() && strings.Contains(cause, "the clock of")
 		})
 		if len(causes) > 0 {
 			pause(ctx, nil, time.Second) // a process for each poll would cost too much
@@ -74,15 +77,17 @@ func (c *Cluster) watchVerdicts() {
 const lastingFault = 15 * time.Second
 
 // stopsNodeOrLink reports whether an operator has to know about the fault of a nemesis.
-func stopsNodeOrLink(n Nemesis) bool {
+func (c *Cluster) stopsNodeOrLink(n Nemesis) bool {
+	if strings.Contains(n.Name, "disk-stall") { // a node without a replica writes nothing, so it cannot notice
+		return c.Len() <= base.MaxVoters
+	}
 	verb, _, _ := strings.Cut(n.Name, "-")
-	return slices.Contains([]string{"kill", "power", "pause", "isolate", "deaf", "mute", "halves", "stop"}, verb) ||
-		strings.Contains(n.Name, "disk-stall")
+	return slices.Contains([]string{"kill", "power", "pause", "isolate", "deaf", "mute", "halves", "stop"}, verb)
 }
 
 // checkProblemReported checks, before the heal of a lasting fault, that each node that answers reports a problem.
 func (c *Cluster) checkProblemReported(ctx context.Context, rd round, what string) {
-	if !c.onlyNemesis() || rd.Hold < c.stretch(lastingFault) || !stopsNodeOrLink(rd.Nemeses[0]) {
+	if !c.onlyNemesis() || rd.Hold < c.stretch(lastingFault) || !c.stopsNodeOrLink(rd.Nemeses[0]) {
 		return
 	}
 	for _, n := range c.Nodes {

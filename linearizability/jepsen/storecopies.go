@@ -48,7 +48,7 @@ func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(co
 	if err != nil {
 		return "", nil, err
 	}
-	client, err := c.newClient("", statusTimeout)
+	client, err := c.newClient(ctx, "", statusTimeout)
 	if err != nil {
 		return "", nil, err
 	}

@@ -17,6 +17,7 @@ import (
 type kernel struct {
 	calls       [512]systemCall
 	timing      timing
+	booted      time.Time
 	machines    []*Machine
 	processes   []*process    // by id
 	descriptors []*descriptor // by number, from firstDescriptor; nil after the close
@@ -74,6 +75,7 @@ func (k *kernel) boot() {
 	}
 	home := k.addMachine("home", netip.AddrFrom4([4]byte{10, 0, 255, 1}))
 	patched.enter(&k.newProcess(home).schedule)
+	k.booted = time.Now()
 	go func() {
 		for f := range k.resting {
 			patched.wait()
@@ -134,7 +136,7 @@ func (k *kernel) output(p *process, text []byte) {
 }
 
 func (k *kernel) logLine(p *process, line string) {
-	prefix := time.Now().UTC().Format("15:04:05.000 ") + p.machine.Name + " " + p.name + ": "
+	prefix := epoch.Add(time.Since(k.booted)).Format("15:04:05.000 ") + p.machine.Name + " " + p.name + ": "
 	_, _ = io.WriteString(k.log, prefix+line+"\n") // the log only explains a result
 }
 

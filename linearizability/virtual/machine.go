@@ -26,6 +26,8 @@ type Machine struct {
 	links  map[*Machine]*Link
 	bound  []*socket // sockets with a port of their choice
 	port   uint16    // last ephemeral port
+
+	starved, clockError time.Duration // see Starve and SetClock
 }
 
 func (k *kernel) addMachine(name string, ip netip.Addr) *Machine {
@@ -53,16 +55,23 @@ func (m *Machine) LosePower() {
 	})
 }
 
-// Starve makes the goroutines of the machine's running processes sleep often, each time for up to longest, as on an
-// overloaded machine. A duration of 0 ends that.
+// Starve makes the goroutines of the machine's processes sleep often, each time for up to longest, as on an overloaded
+// machine. A duration of 0 ends that.
 func (m *Machine) Starve(longest time.Duration) {
-	const starvedStall = 20
+	m.starved = longest
 	for _, p := range m.k.processes {
-		if p.machine != m {
-			continue
+		if p.machine == m {
+			p.disturb(m.k.timing)
 		}
-		if p.disturb(m.k.timing); longest > 0 {
-			p.Stall, p.StallNanos = starvedStall, int64(longest)
+	}
+}
+
+// SetClock sets the wall clock of the machine to the true time plus wrongBy. Its monotonic clock is not affected.
+func (m *Machine) SetClock(wrongBy time.Duration) {
+	m.clockError = wrongBy
+	for _, p := range m.k.processes {
+		if p.machine == m {
+			p.ClockNanos = int64(wrongBy)
 		}
 	}
 }
@@ -86,6 +95,19 @@ func (m *Machine) ResetConnections() {
 		if s, ok := d.stream.(*socket); ok && s.connected && s.family == unix.AF_INET && s.err == 0 {
 			s.fail(unix.ECONNRESET)
 			m.k.afterFunc(keepAliveTimeout, func() { s.send(segment{kind: rst}) })
+		}
+	}
+}
+
+// ResetUnixConnections breaks the connections that processes of the machine have opened to Unix sockets. The other ends
+// learn of it when they write.
+func (m *Machine) ResetUnixConnections() {
+	for _, d := range m.k.descriptors {
+		if d == nil || d.owner.machine != m {
+			continue
+		}
+		if s, ok := d.stream.(*socket); ok && s.family == unix.AF_UNIX && s.target != nil {
+			s.fail(unix.ECONNRESET)
 		}
 	}
 }

@@ -91,6 +91,10 @@ var insertions = []insertion{
 	{"sync/rwmutex.go", "func (rw *RWMutex) RLock() {", "runtime.SimLock()"},
 	{"sync/rwmutex.go", "func (rw *RWMutex) RUnlock() {", "runtime.SimUnlock()"},
 
+	// Each machine has its own wall clock.
+	{"runtime/time.go", "func time_runtimeNow(", "if getg().sim != nil && getg().bubble != nil { return simNow() }"},
+	{"time/time.go", "\tmono -= startNano", "if runtimeIsBubbled() { mono += startNano }"},
+
 	// A goroutine belongs to the process of its creator, or of the creator of its timer.
 	{"runtime/runtime2.go", "bubble  *synctestBubble", "sim *SimProcess; simLocks int"},
 	{"runtime/proc.go", "newg.bubble = callergp.bubble", "if newg.bubble != nil { newg.sim = callergp.sim }"},

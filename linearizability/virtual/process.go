@@ -19,7 +19,11 @@ type schedule struct {
 	// Before one of Yield locks, sends and selects, a goroutine lets others run. Before one of Stall, it sleeps for up
 	// to StallNanos. 0 means never.
 	Yield, Stall uint32
-	StallNanos   int64
+	// Stall hits mostly the hottest code. Linger favors the rest: at a place that was passed n times before, a goroutine
+	// sleeps with a probability of 1/(Linger+n).
+	Linger     uint32
+	StallNanos int64
+	ClockNanos int64 // the error of its wall clock
 }
 
 // The first two processes. That of the kernel delivers segments, and ends other processes.
@@ -68,13 +72,21 @@ func processCalls() map[uintptr]systemCall {
 
 func (k *kernel) newProcess(m *Machine) *process {
 	p := &process{machine: m, dir: "/", ended: make(chan struct{})}
-	p.ID, p.CPUs = len(k.processes), m.cpus
+	p.ID, p.CPUs, p.ClockNanos = len(k.processes), m.cpus, int64(m.clockError)
 	k.processes = append(k.processes, p)
 	return p
 }
 
+// disturb sets how often the goroutines of a process are interrupted.
 func (p *process) disturb(t timing) {
-	p.Yield, p.Stall, p.StallNanos = t.yield, t.stall, int64(t.stallFor)
+	const starvedStall = 20
+	p.Yield, p.Stall, p.Linger, p.StallNanos = t.yield, t.stall, t.linger, int64(t.stallFor)
+	if p.machine == p.machine.k.machines[0] {
+		p.Linger = 0 // the harness and the commands are not worth the cost
+	}
+	if p.machine.starved > 0 {
+		p.Stall, p.StallNanos = starvedStall, int64(p.machine.starved)
+	}
 }
 
 func (p *process) hasEnded() bool {

@@ -74,7 +74,12 @@ func Run(seed uint64, log io.Writer, main func(*World)) error {
 }
 
 // Environ returns the environment for a process that calls Run.
-func Environ() []string { return []string{"GOMAXPROCS=1", "GOGC=200", "TZ=UTC"} }
+func Environ() []string {
+	return []string{"GOMAXPROCS=1", "GOGC=200", "GODEBUG=adaptivestackstart=0,gcshrinkstackoff=1", "TZ=UTC"}
+}
+
+// stackBytes is the size of a new goroutine's stack. With Go's default, a run spends 5 % of its time on growing stacks.
+const stackBytes = 8 << 10
 
 // Limits of a simulation with up to nine nodes.
 const (
@@ -117,7 +122,7 @@ func (w *World) AddMachine(name string, ip netip.Addr) *Machine { return w.k.add
 func (w *World) Hash() uint64 { return w.k.hash.Sum64() }
 
 // Elapsed returns the virtual time since the start.
-func (w *World) Elapsed() time.Duration { return time.Since(epoch) }
+func (w *World) Elapsed() time.Duration { return time.Since(w.k.booted) }
 
 // Leaks returns the stacks of goroutines that were left when a process had stopped gracefully after SIGTERM.
 func (w *World) Leaks() []string { return w.k.leaks }
@@ -125,8 +130,8 @@ func (w *World) Leaks() []string { return w.k.leaks }
 // String describes what Run has drawn.
 func (w *World) String() string {
 	t := w.k.timing
-	return fmt.Sprintf("yield 1/%d, stall 1/%d for %s, sync %s, jitter %s",
-		t.yield, t.stall, t.stallFor, t.sync, t.jitter)
+	return fmt.Sprintf("yield 1/%d, stall 1/%d and linger 1/%d for %s, sync %s, jitter %s",
+		t.yield, t.stall, t.linger, t.stallFor, t.sync, t.jitter)
 }
 
 // Observe calls f for each Event from now on, until f returns false. f must neither block nor take a lock.
@@ -141,7 +146,8 @@ type Event struct {
 
 // timing is the speed of the machines. Each run draws its own, because each hides other bugs.
 type timing struct {
-	yield, stall uint32        // as in schedule
+	yield, stall uint32 // as in schedule
+	linger       uint32
 	stallFor     time.Duration // longest stall
 	sync         time.Duration // longest sync of a file
 	jitter       time.Duration // longest additional delay of a segment
@@ -151,6 +157,7 @@ func drawTiming() timing {
 	return timing{
 		yield:    oneOf[uint32](0, 8, 64),
 		stall:    oneOf[uint32](0, 500, 5000),
+		linger:   oneOf[uint32](0, 16, 64),
 		stallFor: oneOf(time.Millisecond, 20*time.Millisecond),
 		sync:     oneOf(200*time.Microsecond, 2*time.Millisecond, 10*time.Millisecond),
 		jitter:   oneOf(100*time.Microsecond, time.Millisecond, 5*time.Millisecond),
