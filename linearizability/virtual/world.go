@@ -78,9 +78,6 @@ func Environ() []string {
 	return []string{"GOMAXPROCS=1", "GOGC=200", "GODEBUG=adaptivestackstart=0,gcshrinkstackoff=1", "TZ=UTC"}
 }
 
-// stackBytes is the size of a new goroutine's stack. With Go's default, a run spends 5 % of its time on growing stacks.
-const stackBytes = 8 << 10
-
 // Limits of a simulation with up to nine nodes.
 const (
 	cpuLimit    = 2 * time.Minute
