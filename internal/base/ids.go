@@ -4,6 +4,8 @@ package base
 
 import (
 	"fmt"
+	"strconv"
+	"strings"
 	"time"
 )
 
@@ -66,6 +68,27 @@ func (k KeyspaceID) String() string {
 		return fmt.Sprintf("ks%dm", k.Number())
 	}
 	return fmt.Sprintf("ks%d", uint64(k))
+}
+
+// ParseKeyspaceID is the inverse of KeyspaceID.String. It returns false for any other text.
+func ParseKeyspaceID(name string) (KeyspaceID, bool) {
+	for ks := KeyspaceRoot; ks <= KeyspaceDefault; ks++ {
+		if ks.String() == name {
+			return ks, true
+		}
+	}
+	digits, ok := strings.CutPrefix(name, "ks")
+	digits, single := strings.CutSuffix(digits, "s")
+	digits, managed := strings.CutSuffix(digits, "m")
+	n, err := strconv.ParseUint(digits, 10, 64)
+	ks := KeyspaceID(n)
+	if single {
+		ks = ks.AsSingle()
+	}
+	if managed {
+		ks = ks.AsManaged()
+	}
+	return ks, ok && err == nil && ks.String() == name // only the canonical name is accepted
 }
 
 // These bits are set in the IDs of single and managed keyspaces created by users. The kind of a keyspace must be known wherever a command is applied, and

@@ -126,7 +126,7 @@ func parseLease(r base.RangeID, sub byte, s string) []byte {
 
 func parseData(s string) []byte {
 	name, rest, some := strings.Cut(s, "/")
-	ks, ok := parseKeyspace(name)
+	ks, ok := base.ParseKeyspaceID(name)
 	if !ok {
 		return nil
 	}
@@ -151,24 +151,4 @@ func parseData(s string) []byte {
 		return nil
 	}
 	return Data(nil, ks, []byte(key), base.Revision(rev))
-}
-
-func parseKeyspace(name string) (base.KeyspaceID, bool) {
-	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
-		if ks.String() == name {
-			return ks, true
-		}
-	}
-	digits, ok := strings.CutPrefix(name, "ks")
-	digits, single := strings.CutSuffix(digits, "s")
-	digits, managed := strings.CutSuffix(digits, "m")
-	n, err := strconv.ParseUint(digits, 10, 64)
-	ks := base.KeyspaceID(n)
-	if single {
-		ks = ks.AsSingle()
-	}
-	if managed {
-		ks = ks.AsManaged()
-	}
-	return ks, ok && err == nil && ks.String() == name // only the canonical name is accepted
 }

@@ -32,6 +32,9 @@ const (
 	nextAhead  = "preserve all stores and report the problem: a range is older than its published descriptor"
 	nextTiling = "preserve all stores and report the problem with the output of cairn range ls and cairn status --ranges. Reads and writes of these keys may be wrong"
 	nextGone   = "the entry only delays requests, and disappears when the range that contains its end key publishes its descriptor again: restart the node that leads this range, and report the problem"
+
+	nextUnknown = "cairn recover can lose the record of a new keyspace. After a recovery, delete the rest with " +
+		"cairn keyspace drop %[1]s --yes-delete-all-of %[1]s. Otherwise, report the problem"
 )
 
 func (c *checker) problems(snap *snapshot) []problem {
@@ -55,7 +58,7 @@ func (c *checker) problems(snap *snapshot) []problem {
 			if !snap.known[ks] {
 				out = append(out, problem{key: fmt.Sprint("unknown ", uint64(ks)), finding: &clusterpb.CheckFinding{
 					Part: partIndex, Keyspace: ks.String(), What: fmt.Sprintf("the index lists %d ranges of an unknown keyspace", len(es)),
-					Here: desc.Format(es[0]), There: "no keyspace record", Next: nextGone}})
+					Here: desc.Format(es[0]), There: "no keyspace record", Next: fmt.Sprintf(nextUnknown, ks)}})
 			}
 		}
 	}

@@ -2,6 +2,7 @@ package ranges
 
 import (
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"sync"
@@ -29,19 +30,20 @@ import (
 // Such a replica can publish its range in the index again, and a majority of them can elect a leader. The index may
 // also lack a range that has just split off or moved. So Drop always writes a tombstone (see
 // Controller.watchTombstones). A missing record is no reason to delete a range that works, because a recovery of `sys`
-// can lose records.
+// can lose records. Such a keyspace has no name any more, so Drop accepts its ID instead, such as ks117s.
 func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err error) {
 	if err := systable.CheckKeyspaceName(name); err != nil {
 		return 0, err
 	}
 	rec, err := m.markDropping(ctx, name)
+	if _, missing := errors.AsType[*base.NoKeyspace](err); missing {
+		return m.dropUnrecorded(ctx, name)
+	}
 	if err != nil {
 		return 0, err
 	}
 	ks := base.KeyspaceID(rec.KeyspaceId)
-	var mark systable.Txn
-	mark.Put(systable.TombstoneKey(ks), []byte(name))
-	if _, err := mark.Commit(ctx, m.cfg.Cluster); err != nil {
+	if err := m.writeTombstone(ctx, ks, name); err != nil {
 		return 0, err
 	}
 	gone, slow := map[uint64]bool{}, &slowNodes{}
@@ -67,6 +69,42 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	}
 	m.cfg.Logger.Info("keyspace dropped", "name", name, "id", ks, "ranges", len(gone))
 	return len(gone), nil
+}
+
+// dropUnrecorded deletes the keyspace with the given ID if the index lists it, but `sys` does not.
+func (m *Keyspaces) dropUnrecorded(ctx context.Context, id string) (ranges int, err error) {
+	ks, ok := base.ParseKeyspaceID(id)
+	if !ok || ks.Number() < base.FirstFreeID {
+		return 0, &base.NoKeyspace{Name: id}
+	}
+	indexed, err := m.indexed(ctx, ks) // before the records, because a creation writes the record first
+	if err != nil {
+		return 0, err
+	}
+	records, err := m.List(ctx)
+	if err != nil {
+		return 0, err
+	}
+	hasID := func(r *metapb.KeyspaceRecord) bool { return r.KeyspaceId == uint64(ks) }
+	if len(indexed) == 0 || slices.ContainsFunc(records, hasID) {
+		return 0, &base.NoKeyspace{Name: id}
+	}
+	if err := m.writeTombstone(ctx, ks, id); err != nil {
+		return 0, err
+	}
+	gone := map[uint64]bool{}
+	if err := m.dropIndexed(ctx, ks, gone, &slowNodes{}); err != nil {
+		return len(gone), err
+	}
+	m.cfg.Logger.Info("keyspace dropped", "id", ks, "ranges", len(gone))
+	return len(gone), nil
+}
+
+func (m *Keyspaces) writeTombstone(ctx context.Context, ks base.KeyspaceID, name string) error {
+	var t systable.Txn
+	t.Put(systable.TombstoneKey(ks), []byte(name))
+	_, err := t.Commit(ctx, m.cfg.Cluster)
+	return err
 }
 
 // slowNodes has the nodes that have missed majorityGrace during one drop as its keys.
