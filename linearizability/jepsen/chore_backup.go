@@ -135,7 +135,9 @@ type disaster struct {
 }
 
 func (d *disaster) play(ctx context.Context) error {
-	steps := []func(context.Context) error{d.prepare, d.strike, d.makePlan, d.apply, d.replaceLost, d.heal, d.verify}
+	steps := []func(context.Context) error{
+		d.prepare, d.strike, d.makePlan, d.apply, d.replaceLost, d.dropNameless, d.heal, d.verify,
+	}
 	if oneIn(d.r, 4) {
 		steps = []func(context.Context) error{d.prepare, d.strike, d.makePlan, d.falseAlarm, d.verify}
 	}
@@ -187,11 +189,7 @@ func (d *disaster) heal(ctx context.Context) error {
 			return err
 		}
 	}
-	returned := &mirror{c: d.c} // if the survivor has missed the drop
-	if err := returned.connect(ctx, d.dropped); err != nil {
-		return err
-	}
-	return errors.Join(returned.drop(ctx), returned.client.Close(), d.c.awaitHealth(ctx))
+	return errors.Join(d.drop(ctx, d.dropped), d.c.awaitHealth(ctx)) // the survivor may have missed the drop
 }
 
 // strike cuts the power of all machines while a client writes, and restarts a minority.
@@ -334,6 +332,28 @@ func (d *disaster) replaceLost(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// dropNameless deletes the keyspaces that the plan lists by their IDs, as the docs advise. The cluster refuses that for
+// those whose record has survived.
+func (d *disaster) dropNameless(ctx context.Context) error {
+	for _, step := range d.steps {
+		if ks, isID := base.ParseKeyspaceID(step.Keyspace); isID && ks.Number() >= base.FirstFreeID {
+			if err := d.drop(ctx, step.Keyspace); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// drop deletes a keyspace if it exists.
+func (d *disaster) drop(ctx context.Context, keyspace string) error {
+	m := &mirror{c: d.c}
+	if err := m.connect(ctx, keyspace); err != nil {
+		return err
+	}
+	return errors.Join(m.drop(ctx), m.client.Close())
 }
 
 // falseAlarm brings the lost machines back after the plan. Once clients have written again, the plan must be refused,
