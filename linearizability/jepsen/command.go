@@ -3,6 +3,7 @@ package jepsen
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -139,7 +140,18 @@ func (c *Cluster) securityFlags() []string {
 // logIn gives the harness a new certificate of an admin. Existing clients use it for their next connection.
 func (c *Cluster) logIn(ctx context.Context) error {
 	dir := filepath.Join(c.config.Dir, "harness")
-	_, err := c.operateLocally(ctx, "user", "add", "harness", "--role", "admin", "--out", dir)
+	limit, cancel := c.withTimeout(ctx, operationTimeout)
+	defer cancel()
+	err := eventually(limit, func(ctx context.Context) error {
+		if _, err := c.operateLocally(ctx, "user", "add", "harness", "--role", "admin", "--out", dir); err != nil {
+			return err
+		}
+		pair, err := tls.LoadX509KeyPair(filepath.Join(dir, goclient.CertFile), filepath.Join(dir, goclient.KeyFile))
+		if err == nil && pair.Leaf.NotBefore.After(time.Now()) {
+			return errors.New("the certificate is not valid yet") // nodes follow corrected clocks only after seconds
+		}
+		return err
+	})
 	if err == nil && c.certs == "" {
 		c.certs = dir
 		c.credentials, err = goclient.LoadCredentials(dir)
