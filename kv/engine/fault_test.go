@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
+	"runtime"
 	"strconv"
 	"strings"
 	"syscall"
@@ -88,6 +89,20 @@ func TestFailedWALRotationStopsStore(t *testing.T) {
 			}
 			wantEnded(t, p)
 		})
+	}
+}
+
+// Pebble writes unsynced batches in the background, and panics in the commit that follows a failed write.
+func TestFailedWALWriteStopsStore(t *testing.T) {
+	p, fatal := fills(t, errorfs.OpFileWrite, ".log")
+	go func() { // it may never return: see PebbleConfig.OnFatal
+		for err := error(nil); err == nil; runtime.Gosched() {
+			b := p.NewBatch()
+			err = errors.Join(b.Set([]byte("a"), make([]byte, 1000)), b.CommitNoSync(), b.Close())
+		}
+	}()
+	if err := <-fatal; !errors.Is(err, syscall.ENOSPC) {
+		t.Errorf("OnFatal: got error %v, want ENOSPC", err)
 	}
 }
 

@@ -76,8 +76,9 @@ type Pebble struct {
 	lock  *pebble.Lock
 	dir   *os.File // holds the lock of the directory itself; nil if there is none
 
-	logs   openLogs
-	synced syncedFile
+	logs       openLogs
+	synced     syncedFile
+	walFailure atomic.Pointer[error] // the first error of any WAL file
 
 	syncs, segmentBytes atomic.Uint64
 

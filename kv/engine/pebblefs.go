@@ -92,6 +92,15 @@ func (f *logFile) Close() error {
 func (f *logFile) recordError(err error) error {
 	if err != nil {
 		f.failed.CompareAndSwap(nil, &err)
+		f.p.walFailure.CompareAndSwap(nil, &err)
 	}
 	return err
+}
+
+// stopOnWALPanic must be deferred by each function that commits. Pebble writes the WAL in the background, and after an
+// error it panics in the next commit, which would also end a database that embeds the node.
+func (p *Pebble) stopOnWALPanic() {
+	if cause := p.walFailure.Load(); cause != nil && recover() != nil {
+		p.stop(fmt.Errorf("cannot write a WAL file: %w", *cause))
+	}
 }

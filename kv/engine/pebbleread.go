@@ -148,6 +148,7 @@ func (b *pebbleBatch) CommitNoSync() error {
 		return err
 	}
 	defer b.p.life.leave()
+	defer b.p.stopOnWALPanic()
 	return wrap("store", b.b.Commit(pebble.NoSync))
 }
 
@@ -157,6 +158,7 @@ func (b *pebbleBatch) CommitSync() (func() error, error) {
 		return nil, err
 	}
 	defer b.p.life.leave()
+	defer b.p.stopOnWALPanic()
 	if b.b.Empty() {
 		// Earlier batches may not be durable yet. An empty log record is synced after them.
 		if err := b.b.LogData(nil, nil); err != nil {

@@ -49,6 +49,7 @@ func (p *Pebble) Ingest(paths []string, excise Span) error {
 	if p.cfg.ReadOnly {
 		return pebble.ErrReadOnly
 	}
+	defer p.stopOnWALPanic()
 	p.excising.Lock()
 	defer p.excising.Unlock()
 	if err := p.db.Delete(excisionMark, pebble.Sync); err != nil {
