@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc/credentials"
 )
@@ -23,7 +24,23 @@ const (
 )
 
 // LoadTLS reads the files in a directory, for example for etcd's client. Without CertFile the client has no certificate.
+//
+// A renewal replaces CertFile and KeyFile one after the other. So if they are not a valid pair, LoadTLS reads them
+// again for up to a second.
 func LoadTLS(dir string) (*tls.Config, error) {
+	const attempts, interval = 20, 50 * time.Millisecond
+	for attempt := 1; ; attempt++ {
+		cfg, err := readTLS(dir)
+		if !errors.Is(err, errKeyPair) || attempt == attempts {
+			return cfg, err
+		}
+		<-time.After(interval)
+	}
+}
+
+var errKeyPair = errors.New("invalid client certificate")
+
+func readTLS(dir string) (*tls.Config, error) {
 	roots, err := os.ReadFile(filepath.Join(dir, CAFile))
 	if err != nil {
 		return nil, err
@@ -37,7 +54,7 @@ func LoadTLS(dir string) (*tls.Config, error) {
 	}
 	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, CertFile), filepath.Join(dir, KeyFile))
 	if err != nil {
-		return nil, fmt.Errorf("client certificate in %s: %w", dir, err)
+		return nil, fmt.Errorf("%w in %s: %w", errKeyPair, dir, err)
 	}
 	// Unlike Certificates, this also shows a certificate of the wrong CA, so the node can log why it refuses the client.
 	cfg.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &pair, nil }
@@ -64,7 +81,7 @@ type reloading struct {
 
 // ClientHandshake implements credentials.TransportCredentials.
 func (r *reloading) ClientHandshake(ctx context.Context, authority string, raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	if cfg, err := LoadTLS(r.dir); err == nil {
+	if cfg, err := readTLS(r.dir); err == nil {
 		r.latest.Store(cfg)
 	}
 	return credentials.NewTLS(r.latest.Load()).ClientHandshake(ctx, authority, raw)
