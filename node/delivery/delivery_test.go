@@ -5,8 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"net/http"
 	"net/http/httptest"
+	"net/http/httptrace"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -323,6 +325,32 @@ func TestChecksTellFailureFromSilence(t *testing.T) {
 		if got := d.check(check); !strings.HasPrefix(fmt.Sprint(got.Answered, " ", got.Failure), want) {
 			t.Errorf("%s: got %v, want %q", check, got, want)
 		}
+	}
+}
+
+func TestCanceledCheckLeavesNoConnection(t *testing.T) {
+	closed, returned := make(chan struct{}), make(chan struct{})
+	web := httptest.NewUnstartedServer(nil)
+	web.Config.ConnState = func(_ net.Conn, state http.ConnState) {
+		if state == http.StateClosed {
+			close(closed)
+		}
+	}
+	web.Start()
+	defer web.Close()
+	ctx, cancel := context.WithCancel(t.Context())
+	trace := &httptrace.ClientTrace{ConnectDone: func(_, _ string, _ error) {
+		cancel()
+		<-returned
+	}}
+	if _, err := getURL(httptrace.WithClientTrace(ctx, trace), "", web.URL); err == nil {
+		t.Error("the canceled check has succeeded")
+	}
+	close(returned)
+	select {
+	case <-closed:
+	case <-time.After(20 * time.Second):
+		t.Error("the connection is still open")
 	}
 }
 

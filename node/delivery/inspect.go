@@ -139,8 +139,10 @@ func getURL(ctx context.Context, _, url string) (failure string, err error) {
 	if err != nil {
 		return "", err
 	}
-	req.Close = true
-	resp, err := http.DefaultClient.Do(req)
+	// A shared transport would finish the dial of a canceled check, and keep that connection after the node's stop.
+	client := &http.Client{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
+	defer client.CloseIdleConnections()
+	resp, err := client.Do(req)
 	if err != nil {
 		return "", errors.Unwrap(err) // without the URL
 	}
