@@ -485,3 +485,17 @@ func TestCancelledMoveStops(t *testing.T) {
 		t.Errorf("the voters were %v and are %v", before, after)
 	}
 }
+
+// An operator may stop a drained node at any moment.
+func TestDrainedNodeLeadsNoNewRange(t *testing.T) {
+	c := startCluster(t, 3)
+	c.waitReplicated(3)
+	drained := c.nodeOf(c.procs[0])
+	c.cairn("node", "drain", fmt.Sprint("n", drained), "--wait")
+	for i := range 10 {
+		c.cairn("keyspace", "create", fmt.Sprint("new", i), "--sharded")
+		if led, _ := c.led(c.procs[0]); led[drained] > 0 {
+			t.Fatalf("after %d new keyspaces, the drained node leads %d ranges", i+1, led[drained])
+		}
+	}
+}

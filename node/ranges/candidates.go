@@ -13,12 +13,8 @@ import (
 
 // candidates implements KeyspacesConfig.Nodes. The planner corrects the first placement later, but that copies a shard a second time.
 func (c *Controller) candidates(ctx context.Context, keyspace string, copies int) (up, down []base.NodeID) {
-	records, err := systable.Nodes(ctx, c.router)
-	if err != nil {
-		records = c.nodes.Nodes() // may lack nodes that have just joined
-	}
 	unreachable, load := c.unreachable(), c.store.Replicas()
-	records = slices.DeleteFunc(slices.Clone(records), func(r *metapb.NodeRecord) bool {
+	records := slices.DeleteFunc(slices.Clone(c.nodeRecords(ctx)), func(r *metapb.NodeRecord) bool {
 		return r.State == metapb.NodeState_NODE_STATE_JOINING || r.State == metapb.NodeState_NODE_STATE_LEAVING ||
 			liveness.IsFinal(r.State)
 	})
@@ -34,6 +30,15 @@ func (c *Controller) candidates(ctx context.Context, keyspace string, copies int
 		}
 	}
 	return firstPlaces(running, copies), firstPlaces(stopped, copies)
+}
+
+// nodeRecords reads the records of all nodes. If that fails, it returns the cached ones, which may be seconds old.
+func (c *Controller) nodeRecords(ctx context.Context) []*metapb.NodeRecord {
+	records, err := systable.Nodes(ctx, c.router)
+	if err != nil {
+		return c.nodes.Nodes()
+	}
+	return records
 }
 
 // withAgent returns the nodes with a storage agent for a keyspace, or all nodes if none has one.

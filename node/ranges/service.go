@@ -25,6 +25,10 @@ func (c *Controller) CreateReplicas(ctx context.Context, req *nodepb.CreateRepli
 		return nil, err
 	}
 	here := slices.DeleteFunc(initialRanges(req.Keyspace, int(req.FirstShard)), func(d *metapb.RangeDescriptor) bool { return desc.ReplicaOn(d, c.cfg.Node) == nil })
+	drainsThisNode := func(r *metapb.NodeRecord) bool { return base.NodeID(r.NodeId) == c.cfg.Node && r.Draining }
+	if slices.ContainsFunc(c.nodeRecords(ctx), drainsThisNode) {
+		return &nodepb.CreateReplicasResponse{}, c.store.CreateFollowers(here...)
+	}
 	return &nodepb.CreateReplicasResponse{}, c.store.CreateReplicas(here...)
 }
 

@@ -66,12 +66,21 @@ func WriteReplica(w engine.Writer, d *metapb.RangeDescriptor, replica base.Repli
 // CreateReplicas creates this node's replicas of new ranges in a running store. Every node in a descriptor must do the same. It is idempotent: it
 // neither changes an existing replica nor restores a destroyed one.
 func (s *Store) CreateReplicas(ds ...*metapb.RangeDescriptor) error {
+	return s.createReplicas(ds, true)
+}
+
+// CreateFollowers is like CreateReplicas, but the replicas campaign only if no other has won the first election in time.
+func (s *Store) CreateFollowers(ds ...*metapb.RangeDescriptor) error {
+	return s.createReplicas(ds, false)
+}
+
+func (s *Store) createReplicas(ds []*metapb.RangeDescriptor, mayCampaign bool) error {
 	var made []*metapb.RangeDescriptor
 	defer func() { // not earlier: elections would slow down the rest, and reach other nodes before these have their replicas
 		for _, d := range made {
 			id := base.RangeID(d.RangeId)
 			campaign := len(ds) == 1 || base.NodeID(d.Replicas[0].NodeId) == s.node // the first replicas of shards are spread evenly
-			s.admin(id, raftgroup.Admin{Range: id, Initialized: true, Campaign: campaign})
+			s.admin(id, raftgroup.Admin{Range: id, Initialized: true, Campaign: mayCampaign && campaign})
 		}
 	}()
 	for some := range slices.Chunk(ds, createBatch) {
