@@ -4,6 +4,8 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"go.etcd.io/raft/v3/raftpb"
+
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
@@ -227,7 +229,25 @@ func (a *applier) replica(ap *raftgroup.Apply, result *apply.Result) (*replica, 
 		return nil, &base.Corruption{Where: ap.Range.String(), Cause: errNoReplica}
 	}
 	*result = apply.Result{Applied: raftgroup.Applied{Range: ap.Range, Index: ap.Entries[len(ap.Entries)-1].GetIndex()}}
+	result.Outcomes = a.refuseSubsumed(ap)
 	return nil, nil
+}
+
+// refuseSubsumed returns the outcomes of this node's commands in entries that a merge has overtaken. The entries follow
+// the freeze, so they have no effect on any replica. The loop does not answer them, because they are committed.
+func (a *applier) refuseSubsumed(ap *raftgroup.Apply) (outcomes []apply.Outcome) {
+	moved := &base.RangeMoved{Range: ap.Range, Absent: true}
+	for _, e := range ap.Entries {
+		if e.GetType() != raftpb.EntryNormal {
+			continue
+		}
+		for _, c := range raftgroup.DecodeCommands(nil, e.GetData()) {
+			if c.ID.Node == a.s.node {
+				outcomes = append(outcomes, apply.Outcome{ID: c.ID, Err: moved})
+			}
+		}
+	}
+	return outcomes
 }
 
 // commit makes the results of a pass visible. That includes the replicas that splits create and the end of those that merges subsume.

@@ -37,7 +37,9 @@ func TestMergeWhileRightReplicaWakes(t *testing.T) {
 	n.s.cfg.OnFatal = func(err error) { t.Errorf("store stopped: %v", err) }
 	right := n.splitAndFreeze()
 	n.s.Enqueue(raftgroup.Proposal{Range: leftRange, Data: body(t, n.mergeCommand(right))}, base.Never, func(proto.Message, error) {})
-	n.s.Enqueue(raftgroup.Proposal{Range: rightRange, Data: body(t, putCommand(t, "z"))}, base.Never, func(proto.Message, error) {})
+	var answer error
+	put := raftgroup.Proposal{Range: rightRange, Data: body(t, putCommand(t, "z"))}
+	n.s.Enqueue(put, base.Never, func(_ proto.Message, err error) { answer = err })
 	lefts, rights := n.s.worker(leftRange).applier, n.s.worker(rightRange).applier
 	for len(lefts.queue) == 0 || len(rights.queue) == 0 {
 		n.now = n.now.Add(time.Millisecond)
@@ -55,6 +57,9 @@ func TestMergeWhileRightReplicaWakes(t *testing.T) {
 	}
 	n.turn()
 	n.expectMerged("a", "x")
+	if _, moved := answer.(*base.RangeMoved); !moved {
+		t.Errorf("the write that the merge has overtaken: got error %v, want RangeMoved", answer)
+	}
 }
 
 // removeHook calls hook once, when staged files are removed.
