@@ -52,8 +52,10 @@ func (k *checker) live(context.Context) error { return k.cfg.Live() }
 
 // read makes a linearizable read of the default keyspace, unless the node knows no leader.
 func (k *checker) read(ctx context.Context) error {
-	if k.cfg.Member() && !k.cfg.HasLeader() {
-		return rpctypes.ErrGRPCNoLeader
+	if k.cfg.Member() {
+		if err := outlastTransfer(ctx, k.cfg.HasLeader); err != nil {
+			return err
+		}
 	}
 	_, err := pb.NewKVClient(k.cfg.Conn).Range(ctx, &pb.RangeRequest{Key: []byte("health"), KeysOnly: true})
 	return err

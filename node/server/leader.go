@@ -32,8 +32,17 @@ func (s *Server) checkLeader(ctx context.Context, req any) error {
 		return nil
 	}
 	ks := cmp.Or(s.services.keyspace(ctx), base.KeyspaceDefault) // logging in is admitted without one
-	if !s.led(ks, leaderKey(req), nil) {
-		return rpctypes.ErrGRPCNoLeader
+	return outlastTransfer(ctx, func() bool { return s.led(ks, leaderKey(req), nil) })
+}
+
+// outlastTransfer returns etcd's error "no leader" unless hasLeader becomes true within transferGrace.
+func outlastTransfer(ctx context.Context, hasLeader func() bool) error {
+	const polls = 35
+	for i := 0; !hasLeader(); i++ {
+		if i == polls || ctx.Err() != nil {
+			return rpctypes.ErrGRPCNoLeader
+		}
+		<-time.After(transferGrace / polls)
 	}
 	return nil
 }

@@ -99,6 +99,27 @@ func TestRequireLeaderFailsEveryCall(t *testing.T) {
 	}
 }
 
+// Cairn transfers leaderships for balance, and neither clients nor load balancers may notice that.
+func TestTransferOfLeadershipIsNoOutage(t *testing.T) {
+	var lookups atomic.Int64
+	inTransfer := func() bool { return lookups.Add(1) <= 2 }
+	n := newFakeNode()
+	n.noLeader = func(base.KeyspaceID, []byte) bool { return inTransfer() }
+	conn := serveFake(t, n)
+	if _, err := pb.NewKVClient(conn).Range(requireLeader(t.Context()), &pb.RangeRequest{Key: []byte("k")}); err != nil {
+		t.Errorf("a read that requires a leader: %v", err)
+	}
+	lookups.Store(0)
+	probe := &checker{&HTTPConfig{
+		Conn:      conn,
+		Member:    func() bool { return true },
+		HasLeader: func() bool { return !inTransfer() },
+	}}
+	if err := probe.read(t.Context()); err != nil {
+		t.Errorf("a health probe: %v", err)
+	}
+}
+
 // TestRequireLeaderOfOneRange: in a sharded keyspace, a range without a leader fails only the calls that need it. etcd's client requires a leader for each
 // stream of keep-alives, so all leases of the keyspace would expire with that range.
 func TestRequireLeaderOfOneRange(t *testing.T) {

@@ -80,6 +80,9 @@ const (
 	inUseRate = 0.5
 	// healthTimeout limits a health probe, whose checks run in parallel: half of a kubelet's default timeout.
 	healthTimeout = 500 * time.Millisecond
+	// transferGrace is the time for which a probe, or a call that requires a leader, waits for one. During a planned
+	// transfer, the replicas know no leader for about a round trip. It is shorter than healthTimeout.
+	transferGrace = 350 * time.Millisecond
 	// gatewayPipeBytes is the buffer between the JSON gateway and the gRPC server in the same process: about one window.
 	gatewayPipeBytes = 256 << 10
 	// gatewayWindowBytes limits the messages of a stream that the gateway has received, but not yet written.
