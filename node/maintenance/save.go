@@ -6,6 +6,9 @@ import (
 	"io"
 	"math"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/cairndb/cairn/api/archivepb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
@@ -102,7 +105,8 @@ func fixRevisions(ctx context.Context, src *Source) ([]keyspaceAt, error) {
 }
 
 // runStep runs a step with the time-out of a request. Only the client limits the duration of the whole snapshot. A step
-// changes nothing that a client can see, so it is repeated if the leader of a range fails meanwhile.
+// changes nothing that a client can see, so it is repeated if the leader of a range fails meanwhile, or if changes of
+// leaders use up its time on slow links.
 func runStep(ctx context.Context, step func(context.Context) error) error {
 	for attempts := 1; ; attempts++ {
 		attempt, cancel := context.WithTimeout(ctx, base.RequestTimeout)
@@ -110,7 +114,8 @@ func runStep(ctx context.Context, step func(context.Context) error) error {
 		cancel()
 		_, unanswered := errors.AsType[*base.Ambiguous](err)
 		_, leaderless := errors.AsType[*base.NotLeader](err)
-		if !unanswered && !leaderless || attempts == saveAttempts || ctx.Err() != nil {
+		slow := errors.Is(err, context.DeadlineExceeded) || status.Code(err) == codes.DeadlineExceeded
+		if !unanswered && !leaderless && !slow || attempts == saveAttempts || ctx.Err() != nil {
 			return err
 		}
 	}

@@ -165,6 +165,9 @@ func TestBackupOutlastsFailureOfLeader(t *testing.T) {
 	if err := save(&base.Ambiguous{Cause: context.DeadlineExceeded}, noLeader); err != nil {
 		t.Errorf("during an election: got %v, want no error", err)
 	}
+	if err := save(context.DeadlineExceeded); err != nil {
+		t.Errorf("after one slow step: got %v, want no error", err)
+	}
 	if err := save(slices.Repeat([]error{noLeader}, saveAttempts)...); !errors.Is(err, noLeader) {
 		t.Errorf("during an outage: got %v, want %v", err, noLeader)
 	}

@@ -44,9 +44,13 @@ func (r *Router) FixKeyspace(ctx context.Context, ks base.KeyspaceID) (int64, er
 		return r.FixRevision(ctx, ks, all)
 	}
 	// The first write barriers could expire before the last are granted. The locks of a transaction last longer.
-	return coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) {
+	revision, err := coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) {
 		return txn.FixRevision(x, all.Key, all.RangeEnd)
 	})
+	if err != nil && ctx.Err() != nil { // it does not wrap err, because a retry would hold up writers for as long again
+		return 0, fmt.Errorf("cannot lock the %d ranges of %s in time: %v", ranges, ks, err)
+	}
+	return revision, err
 }
 
 // learnAll caches the descriptors that the index has for a keyspace, and returns their number.
