@@ -58,6 +58,11 @@ func Plan(surveys []*recoverypb.Survey, lost []base.NodeID) (*recoverypb.Plan, e
 	for _, c := range p.ranges {
 		keyspaces[c.newest.KeyspaceId] = append(keyspaces[c.newest.KeyspaceId], c)
 	}
+	for _, first := range p.firstRanges() {
+		if keyspaces[first.KeyspaceId] == nil { // the survivors have missed both its replicas and its index entry
+			keyspaces[first.KeyspaceId] = []*candidate{{newest: first}}
+		}
+	}
 	for _, ks := range slices.Sorted(maps.Keys(keyspaces)) {
 		steps, err := p.keyspace(keyspaces[ks], p.dropping(ks))
 		if err != nil {
@@ -191,6 +196,22 @@ func (c *candidate) take(node base.NodeID, r *recoverypb.Replica) {
 	if b := c.best; b == nil || cmp.Or(cmp.Compare(r.LastTerm, b.LastTerm), cmp.Compare(r.LastIndex, b.LastIndex), cmp.Compare(r.AppliedIndex, b.AppliedIndex)) > 0 {
 		c.best, c.node = r, node
 	}
+}
+
+// firstRanges returns the ranges with which keyspaces were created, according to the best replica of sys. It omits shard
+// groups, which start with many ranges.
+func (p *planner) firstRanges() (all []*metapb.RangeDescriptor) {
+	for _, s := range p.surveys {
+		if base.NodeID(s.NodeId) != p.ranges[uint64(base.RangeSys)].node {
+			continue
+		}
+		for _, k := range s.Keyspaces {
+			if k.State == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE && k.First != nil && k.ShardGroup == nil {
+				all = append(all, k.First)
+			}
+		}
+	}
+	return all
 }
 
 // name returns the name of a keyspace, as far as a survivor knows it.

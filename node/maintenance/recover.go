@@ -96,6 +96,9 @@ func skipRevisions(b engine.Batch, step *recoverypb.Step, nowMicros int64) error
 	}
 	c := view.Counters
 	c.Revision += desc.RecoveryStep
+	if step.Source == nil { // the lost replicas have also skipped revisions in each earlier recovery
+		c.Revision += base.Revision(d.Recovery-1) * desc.RecoveryStep
+	}
 	// In a sharded keyspace, revisions are times. If no replica is left to tell, assume that there was at most one write per microsecond.
 	if ks.Splits() || desc.Converted(d) || step.Source == nil {
 		c.Revision = max(c.Revision, base.Revision(nowMicros))

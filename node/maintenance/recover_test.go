@@ -253,6 +253,31 @@ func TestApplyCreatesEmptyRange(t *testing.T) {
 	}
 }
 
+// If the cluster was created while the clocks were ahead, its age is negative, and cannot order revisions.
+func TestEmptyRangeSkipsRevisionsOfEarlierRecoveries(t *testing.T) {
+	d := store.FirstDescriptor(base.RangeDefault, base.KeyspaceDefault, 2)
+	var previous base.Revision
+	for range 2 {
+		var err error
+		d, err = desc.Recover(d, 1, nil)
+		must(t, err)
+		step := &recoverypb.Step{NodeId: 1, Descriptor_: d}
+		eng := openStore(t, stoppedStore(t))
+		tails, err := store.ReadTails(eng)
+		must(t, err)
+		defer tails.Close()
+		skip := func(b engine.Batch) error { return skipRevisions(b, step, -1) }
+		_, err = store.Recover(eng, tails, step, skip, false)
+		must(t, err)
+		view, err := apply.ReadView(eng, base.RangeDefault)
+		must(t, err)
+		if got, want := view.Counters.Revision, previous+desc.RecoveryStep; got < want {
+			t.Errorf("recovery %d: got revision %d, want at least %d", d.Recovery, got, want)
+		}
+		previous = view.Counters.Revision
+	}
+}
+
 // appendUnapplied appends commands to the log of a range, as after a power failure that has lost their effects. Command
 // i has the time i+1.
 func appendUnapplied(t *testing.T, dir string, id base.RangeID, commands ...*kvpb.Command) {
@@ -308,6 +333,36 @@ func TestSurveyListsUnappliedIndexEntries(t *testing.T) {
 	appendUnapplied(t, dir, index, &kvpb.Command{Body: publish})
 	if got := surveyed(t, dir).Indexed; len(got) != 1 || !proto.Equal(got[0], lost) {
 		t.Errorf("got the index entries %v, want %v", got, lost)
+	}
+}
+
+// The survivor knows a new keyspace only from the log of sys. Without a range, the keyspace would be unusable.
+func TestPlanRecreatesKeyspaceThatOnlySysKnows(t *testing.T) {
+	const ks, first = 200, 300
+	record := func(state metapb.KeyspaceState) *kvpb.Command {
+		rec := &metapb.KeyspaceRecord{Name: "new", KeyspaceId: ks, State: state}
+		rec.First = store.FirstDescriptor(first, ks, 2)
+		put := &pb.PutRequest{Key: systable.KeyspaceKey(rec.Name), Value: marshal(t, rec)}
+		txn := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}}
+		return &kvpb.Command{Body: &kvpb.Command_Txn{Txn: marshal(t, txn)}}
+	}
+	var log []*kvpb.Command
+	for _, state := range []metapb.KeyspaceState{
+		metapb.KeyspaceState_KEYSPACE_STATE_CREATING,
+		metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE,
+		metapb.KeyspaceState_KEYSPACE_STATE_DROPPING,
+	} {
+		log = append(log, record(state))
+		dir := stoppedStore(t)
+		appendUnapplied(t, dir, base.RangeSys, log...)
+		plan, err := recovery.Plan([]*recoverypb.Survey{surveyed(t, dir)}, []base.NodeID{2, 3})
+		must(t, err)
+		got := slices.ContainsFunc(plan.Steps, func(s *recoverypb.Step) bool {
+			return s.Keyspace == "new" && s.Descriptor_.RangeId == first
+		})
+		if want := state == metapb.KeyspaceState_KEYSPACE_STATE_ACTIVE; got != want {
+			t.Errorf("%s: the plan creates a range: got %t, want %t", state, got, want)
+		}
 	}
 }
 

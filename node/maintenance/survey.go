@@ -8,6 +8,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
@@ -39,15 +40,11 @@ func TakeSurvey(ctx context.Context, r engine.Reader, tails *store.Tails, id *me
 			}
 			s.Indexed = append(s.Indexed, d)
 		}
-		for _, replica := range held.replicas[index] { // the recovery applies the rest of the log
-			published, err := store.UnappliedDescriptors(r, tails, replica)
-			if err != nil {
-				return nil, err
-			}
-			s.Indexed = append(s.Indexed, published...)
-		}
 	}
 	if s.Keyspaces, err = systable.Keyspaces(ctx, held); err != nil {
+		return nil, err
+	}
+	if err := addUnapplied(s, r, tails); err != nil {
 		return nil, err
 	}
 	dropped, err := systable.Tombstones(ctx, held)
@@ -55,6 +52,26 @@ func TakeSurvey(ctx context.Context, r engine.Reader, tails *store.Tails, id *me
 		s.Keyspaces = append(s.Keyspaces, &metapb.KeyspaceRecord{KeyspaceId: uint64(ks), Name: ks.String(), State: metapb.KeyspaceState_KEYSPACE_STATE_DROPPING})
 	}
 	return s, err
+}
+
+// addUnapplied adds the index entries and keyspace records that are only in a log. A recovery applies them, too.
+func addUnapplied(s *recoverypb.Survey, r engine.Reader, tails *store.Tails) error {
+	for _, replica := range s.Replicas {
+		if base.KeyspaceID(replica.Descriptor_.KeyspaceId) > base.KeyspaceSys {
+			continue
+		}
+		err := store.UnappliedCommands(r, tails, replica, func(cmd *kvpb.Command) {
+			if d := cmd.GetPublishDescriptor().GetDescriptor_(); d != nil {
+				s.Indexed = append(s.Indexed, d)
+			}
+			s.Indexed = append(s.Indexed, cmd.GetPublishDescriptors().GetDescriptors()...)
+			s.Keyspaces = append(s.Keyspaces, systable.KeyspacesWritten(cmd)...)
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // Parts cuts a survey into messages of a bounded size.

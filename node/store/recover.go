@@ -9,7 +9,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/kvpb"
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/recoverypb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
@@ -88,19 +87,14 @@ func (s *logStore) eachUnapplied(replica *recoverypb.Replica, visit func(*raftpb
 	return nil
 }
 
-// UnappliedDescriptors returns the descriptors that a replica of the index has in its log, but has not applied yet.
-// After a loss of power, that may include all that were published in the last seconds.
-func UnappliedDescriptors(r engine.Reader, tails *Tails, index *recoverypb.Replica) ([]*metapb.RangeDescriptor, error) {
-	var all []*metapb.RangeDescriptor
-	err := (&logStore{eng: r, tails: tails}).eachUnapplied(index, func(e *raftpb.Entry) {
+// UnappliedCommands calls visit for the commands that a replica has in its log, but has not applied yet. After a loss
+// of power, that may include all writes of the last seconds.
+func UnappliedCommands(r engine.Reader, tails *Tails, replica *recoverypb.Replica, visit func(*kvpb.Command)) error {
+	return (&logStore{eng: r, tails: tails}).eachUnapplied(replica, func(e *raftpb.Entry) {
 		for _, cmd := range commandsOf(e) {
-			if one := cmd.GetPublishDescriptor().GetDescriptor_(); one != nil {
-				all = append(all, one)
-			}
-			all = append(all, cmd.GetPublishDescriptors().GetDescriptors()...)
+			visit(cmd)
 		}
 	})
-	return all, err
 }
 
 // commandsOf returns the commands of an entry. It omits invalid ones, which have no effect.

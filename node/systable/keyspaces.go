@@ -1,15 +1,18 @@
 package systable
 
 import (
+	"bytes"
 	"context"
 	"encoding/binary"
 	"regexp"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -67,6 +70,21 @@ func RangeCounter() []byte { return []byte("counter/range") }
 // Keyspaces returns the records of all keyspaces created by users, sorted by name.
 func Keyspaces(ctx context.Context, r Reader) ([]*metapb.KeyspaceRecord, error) {
 	return readAll[metapb.KeyspaceRecord](ctx, r, keyspacePrefix)
+}
+
+// KeyspacesWritten returns the keyspace records that a command of `sys` writes if its comparisons succeed.
+func KeyspacesWritten(cmd *kvpb.Command) (records []*metapb.KeyspaceRecord) {
+	var txn pb.TxnRequest
+	if proto.Unmarshal(cmd.GetTxn(), &txn) != nil {
+		return nil // an invalid command has no effect
+	}
+	for _, op := range txn.Success {
+		put, rec := op.GetRequestPut(), &metapb.KeyspaceRecord{}
+		if bytes.HasPrefix(put.GetKey(), []byte(keyspacePrefix)) && proto.Unmarshal(put.Value, rec) == nil {
+			records = append(records, rec)
+		}
+	}
+	return records
 }
 
 // KeyspaceDropped reports whether a keyspace certainly does not exist any more.
