@@ -89,13 +89,17 @@ func (m *mirror) saveLocally(ctx context.Context, file string) error {
 	return nil
 }
 
-// AllFinales returns the chores that lose data or lock clients out, so that they cannot run beside workloads.
+// AllFinales returns the chores that cannot run beside workloads, because they lose data, lock clients out, or cost too
+// much to be repeated.
 func AllFinales() []Chore {
 	return []Chore{
+		{Name: "extremes", About: "uses the longest keys and values, and backs them up", Do: useExtremes, Percent: 12},
+		{Name: "outage", About: "uses some ranges while others have no quorum", Do: surviveOutage,
+			Needs: []Capability{Virtual}, Percent: 12},
 		{Name: "recover", About: "loses most machines, and follows the docs to recover", Do: recoverCluster,
-			Needs: []Capability{Virtual, Alone}},
+			Needs: []Capability{Virtual, Alone}, Percent: 45},
 		{Name: "replace-ca", About: "ends all certificates with cairn ca rotate --now", Do: replaceCA,
-			Needs: []Capability{Secure}},
+			Needs: []Capability{Secure}, Percent: 30},
 	}
 }
 

@@ -81,7 +81,7 @@ func (k *contest) takeTurn(ctx context.Context, client *goclient.Client, s *gocl
 	if err := k.acquired(s, token); err != nil {
 		return err
 	}
-	pause(ctx, nil, time.Millisecond<<r.Int63n(11))
+	pause(ctx, nil, time.Millisecond<<r.Int63n(13)) // sometimes longer than the lease
 	guarded := goclient.Txn{If: goclient.If(held()), Then: goclient.Do(goclient.PutOp("owner", nil))}
 	result, err := client.Txn(ctx, guarded)
 	if err == nil && !result.Succeeded && s.Err() == nil {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -18,7 +19,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// mirror is a keyspace with a single writer, and a map that must have the same content. After an error of a write, its
+// mirror is a keyspace with a single writer for each key, and a map that must have the same content. After an error of a write, its
 // content is unknown, and it can only be dropped.
 type mirror struct {
 	c       *Cluster
@@ -123,6 +124,8 @@ func (m *mirror) write(
 	m.mu.Unlock()
 	return m.try(ctx, what, func() error {
 		revision, err := call()
+		m.mu.Lock()
+		defer m.mu.Unlock()
 		m.written = max(m.written, revision)
 		return err
 	})
@@ -139,7 +142,10 @@ func (m *mirror) deletions(gone func(key string, version mirrored) bool) map[str
 	return changes
 }
 
-func drawKey(r *base.Rand) string { return string(rune('a' + r.Int63n(12))) }
+// mirrorKeys has one letter for each key.
+const mirrorKeys = "abcdefghijkl"
+
+func drawKey(r *base.Rand) string { return string(oneOf(r, []byte(mirrorKeys)...)) }
 
 func (m *mirror) drawValue() string {
 	if oneIn(m.r, 40) {
@@ -152,7 +158,7 @@ func (m *mirror) drawValue() string {
 func (m *mirror) change(ctx context.Context, n int) error {
 	steps := []func(context.Context) error{
 		m.put, m.put, m.put, m.txn, m.deleteRange, m.grant, m.revoke,
-		m.reshape, m.reshape, m.verify, m.readStale,
+		m.reshape, m.reshapeUnderLoad, m.verify, m.readStale,
 	}
 	for range n {
 		if err := oneOf(m.r, steps...)(ctx); err != nil {
@@ -178,7 +184,10 @@ func (m *mirror) fill(ctx context.Context) error {
 func (m *mirror) put(ctx context.Context) error { return m.putValue(ctx, drawKey(m.r), m.drawValue()) }
 
 func (m *mirror) putValue(ctx context.Context, key, value string) error {
-	version := mirrored{value: value, lease: oneOf(m.r, append(m.leases, 0)...)}
+	return m.putVersion(ctx, key, mirrored{value: value, lease: oneOf(m.r, append(m.leases, 0)...)})
+}
+
+func (m *mirror) putVersion(ctx context.Context, key string, version mirrored) error {
 	return m.write(ctx, "put", map[string]mirrored{key: version}, func() (int64, error) {
 		return m.kv.PutLeased(ctx, key, []byte(version.value), version.lease)
 	})
@@ -276,6 +285,21 @@ func (m *mirror) reshape(ctx context.Context) error {
 		m.sharded = err == nil && step == "--finish --yes"
 	}
 	return nil
+}
+
+// reshapeUnderLoad calls reshape while several keys are written at once, so that all of it shares batches.
+func (m *mirror) reshapeUnderLoad(ctx context.Context) error {
+	const writesPerKey = 5
+	var writers errgroup.Group
+	for _, key := range some(m.r, strings.Split(mirrorKeys, ""), 4) {
+		writers.Go(func() (err error) {
+			for i := 0; i < writesPerKey && err == nil; i++ {
+				err = m.putVersion(ctx, key, mirrored{value: m.c.newName("v")})
+			}
+			return err
+		})
+	}
+	return errors.Join(m.reshape(ctx), writers.Wait())
 }
 
 // verify reads all keys in one of several ways, and compares them with the map.
@@ -383,6 +407,9 @@ func liveKeyspace(ctx context.Context, c *Cluster, r *base.Rand) error {
 		if err = m.change(ctx, 30); err == nil && oneIn(r, 8) {
 			err = m.fill(ctx)
 		}
+		if err == nil && oneIn(r, 6) {
+			err = m.wakeUp(ctx)
+		}
 		if err == nil {
 			err = m.endLife(ctx, start+1, ended)
 		}
@@ -410,7 +437,8 @@ func (m *mirror) endLife(ctx context.Context, first int64, ended <-chan error) e
 		return err
 	}
 	if m.written > first {
-		if err := errors.Join(m.cancelWatch(ctx, first), m.kv.Compact(ctx, m.written)); err != nil {
+		err := errors.Join(m.replaySlowly(ctx, first), m.cancelWatch(ctx, first), m.kv.Compact(ctx, m.written))
+		if err != nil {
 			return err
 		}
 	}

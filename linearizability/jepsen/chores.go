@@ -22,6 +22,8 @@ type Chore struct {
 	Name  string
 	About string // one line
 	Needs []Capability
+	// Percent is the share of the scenarios for which a finale is a candidate.
+	Percent int64
 	// Do returns a *wrongResult if the cluster has broken a promise, and any other error if it gave up.
 	Do func(ctx context.Context, c *Cluster, r *base.Rand) error
 }
@@ -115,7 +117,9 @@ func (c *Cluster) doChore(ctx context.Context, chore Chore, rand *base.Rand) err
 	defer cancel()
 	addresses, _ := c.reachable(ctx)
 	c.logger.Info("chore started", "chore", chore.Name, "endpoints", addresses)
+	c.choresStarted.Add(1)
 	err := chore.Do(ctx, c, rand)
+	c.choresEnded.Add(1)
 	c.logger.Info("chore ended", "chore", chore.Name, "error", err)
 	if _, wrong := errors.AsType[*wrongResult](err); wrong {
 		c.violated("chore "+chore.Name, "%v", err)

@@ -76,6 +76,8 @@ type Cluster struct {
 	lastName    atomic.Int64   // of the keyspaces, users and files of chores
 	appKeyspace atomic.Uint64  // keyspace of application clients; 0 if not created yet
 
+	choresStarted, choresEnded atomic.Int64
+
 	clocksWereWrong atomic.Bool // they are correct again, but revisions may stay ahead of them
 
 	mu         sync.Mutex

@@ -161,10 +161,17 @@ func resetConnections(_ context.Context, c *Cluster, r *base.Rand) (string, func
 }
 
 func resetAgent(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
-	return apart("reset the connection to the agent of", func(n *Node) error {
-		c.machines[n.Index].ResetUnixConnections()
+	var cut *virtual.Machine
+	what, heal, err := apart("reset the connection to the agent of", func(n *Node) error {
+		cut = c.machines[n.Index]
+		cut.RefuseUnixConnections(oneIn(r, 2))
+		cut.ResetUnixConnections()
 		return nil
 	})(ctx, c, r)
+	return what, func(ctx context.Context) error {
+		cut.RefuseUnixConnections(false)
+		return heal(ctx)
+	}, err
 }
 
 const wrongClocks = "machine-clocks"

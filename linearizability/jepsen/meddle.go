@@ -225,6 +225,7 @@ func (c *Cluster) hasLeft(ctx context.Context, node uint64) bool {
 // restartAll starts a rolling restart. The heal waits for its end.
 func restartAll(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	var op struct{ ID uint64 }
+	earlierChores := c.choresEnded.Load()
 	err := c.operateJSON(ctx, r, &op, "restart --all %s", quickRollout)
 	if err != nil {
 		what, err := c.countOperation("restart-all", &refusal{err.Error()})
@@ -237,7 +238,10 @@ func restartAll(ctx context.Context, c *Cluster, r *base.Rand) (string, func(con
 		ctx, cancel := c.withTimeout(context.WithoutCancel(ctx), choreTimeout) // it takes turns with a chore's rollouts
 		defer cancel()
 		got, err := c.watchOperation(ctx, op.ID, operationEnded)
-		if err == nil && got.State != metapb.OperationState_OPERATION_STATE_DONE && c.onlyNemesis() {
+		// The burst of a chore can make one node slower than the others, and then the gate is right to stop.
+		slowedByChore := c.choresStarted.Load() > earlierChores && strings.Contains(got.GetOutcome(), "former latency")
+		done := got.GetState() == metapb.OperationState_OPERATION_STATE_DONE
+		if err == nil && !done && !slowedByChore && c.onlyNemesis() {
 			c.violated("planned work succeeds", "%s", opText(got))
 		}
 		return err

@@ -120,7 +120,10 @@ func (c *Cluster) waitReplicated(ctx context.Context) error {
 		for i := range c.Nodes { // some nodes may be down or have old information
 			st, err := c.status(ctx, i)
 			if err == nil {
-				err = errors.Join(replicated(st, want), allVotersOnMembers(st), copiesComplete(st))
+				err = errors.Join(replicated(st, want), copiesComplete(st))
+			}
+			if err == nil {
+				err = c.allVotersOnMembers(ctx, st)
 			}
 			if err == nil && c.sql != nil {
 				err = c.standbysStream(ctx)
@@ -136,10 +139,14 @@ func (c *Cluster) waitReplicated(ctx context.Context) error {
 	}
 }
 
-func allVotersOnMembers(st *clusterpb.StatusResponse) error {
+func (c *Cluster) allVotersOnMembers(ctx context.Context, st *clusterpb.StatusResponse) error {
+	nodes, err := c.nodeRecords(ctx) // the status may not know yet that a node was replaced
+	if err != nil {
+		return err
+	}
 	gone := make(map[uint64]bool)
-	for _, n := range st.Nodes {
-		gone[n.Node.GetNodeId()] = isFinal(n.Node)
+	for _, n := range nodes {
+		gone[n.Record.NodeId] = isFinal(n.Record)
 	}
 	for _, r := range st.Ranges {
 		for _, rep := range r.Descriptor_.GetReplicas() {

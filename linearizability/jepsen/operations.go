@@ -1,6 +1,7 @@
 package jepsen
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -36,7 +37,11 @@ func (e *refusal) Error() string { return "refused: " + e.why }
 // callAny sends a request to all nodes in turn until one of them responds or refuses it.
 func (c *Cluster) callAny(ctx context.Context, what func(context.Context, clusterpb.ClusterClient) error) (err error) {
 	for {
-		for i := range c.Nodes {
+		for i, n := range c.Nodes {
+			if c.machines != nil && !n.Running() { // a machine without power would use up the time of the others
+				err = cmp.Or(err, fmt.Errorf("%s is not running", n.Name))
+				continue
+			}
 			err = c.callNode(ctx, i, changeTimeout, what)
 			switch status.Code(err) {
 			case codes.OK:

@@ -74,7 +74,8 @@ func Draw(seed uint64, nodes int) Scenario {
 	s.Chores = s.drawChores(r, AllChores(), 1+r.Int63n(3))
 	s.Finale = s.drawChores(r, AllChores(), 3)
 	s.Finale = slices.DeleteFunc(s.Finale, func(name string) bool { return slices.Contains(s.Chores, name) })
-	s.Finale = append(s.Finale, s.drawChores(r, AllFinales(), r.Int63n(2))...)
+	finales := slices.DeleteFunc(AllFinales(), func(c Chore) bool { return r.Int63n(100) >= c.Percent })
+	s.Finale = append(s.Finale, s.drawChores(r, finales, 1)...)
 	s.drawRounds(r)
 	s.drawFormation(r)
 	return s

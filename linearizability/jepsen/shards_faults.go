@@ -65,6 +65,8 @@ const (
 	fencingShards = 6
 	// fencingTime is longer than a failover.
 	fencingTime = 2 * time.Second
+	// fencingStep is much shorter than a lease.
+	fencingStep = 30 * time.Millisecond
 )
 
 // checkFencing writes to some shards for a moment, and after each write reads from random copies. A former leader that
@@ -75,8 +77,11 @@ func (c *Cluster) checkFencing(ctx context.Context, r *base.Rand) (wait func()) 
 	for _, id := range some(r, c.group.shards, fencingShards) {
 		r := base.NewRand(r.Uint64())
 		all.Go(func() {
-			for pause(ctx, nil, time.Duration(r.Int63n(int64(c.stretch(400*time.Millisecond))))) {
-				written, err := c.group.kv.Do(ctx, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(probeKey)}}})
+			// The pauses grow, because a former leader is most likely to serve just after the fault.
+			for turn := int64(1); pause(ctx, nil, time.Duration(r.Int63n(turn*int64(c.stretch(fencingStep))))); turn++ {
+				soon, cancel := c.withTimeout(ctx, 2*fencingStep) // a write at a former leader waits until it stops
+				written, err := c.group.kv.Do(soon, id, &kvpb.Txn{Puts: []*kvpb.Item{{Key: []byte(probeKey)}}})
+				cancel()
 				for i := 0; i < 2 && err == nil; i++ {
 					read, failure := c.group.kv.doStale(ctx, id, &kvpb.Txn{ReadFrom: []byte("a"), ReadTo: []byte("b")})
 					if failure == nil && read.Offset < written.Offset {

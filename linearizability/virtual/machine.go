@@ -28,6 +28,7 @@ type Machine struct {
 	port   uint16    // last ephemeral port
 
 	starved, clockError time.Duration // see Starve and SetClock
+	unixRefused         bool
 }
 
 func (k *kernel) addMachine(name string, ip netip.Addr) *Machine {
@@ -111,3 +112,6 @@ func (m *Machine) ResetUnixConnections() {
 		}
 	}
 }
+
+// RefuseUnixConnections keeps the processes of the machine from connecting to Unix sockets, or ends that.
+func (m *Machine) RefuseUnixConnections(refuse bool) { m.unixRefused = refuse }

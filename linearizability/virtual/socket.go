@@ -183,7 +183,7 @@ func (s *socket) connect(c call) (int, unix.Errno) {
 			return 0, cmp.Or(err, unix.ENOENT)
 		}
 		l := at.inode.listener
-		if l == nil || !l.listening {
+		if l == nil || !l.listening || s.machine.unixRefused {
 			return 0, unix.ECONNREFUSED
 		}
 		s.connected, s.target = true, l.machine

@@ -1,0 +1,173 @@
+package jepsen
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/eval"
+	"github.com/cairndb/cairn/meta/desc"
+)
+
+// useExtremes gives a keyspace long split keys, many leases and a value of the largest size, and backs it up.
+func useExtremes(ctx context.Context, c *Cluster, r *base.Rand) error {
+	const leases, requestOverhead = 48, 1 << 10
+	return withMirror(ctx, c, r, false, func(m *mirror) error {
+		suffix := strings.Repeat(oneOf(r, "\x00", "x", "\xff"), oneOf(r, 1<<10, 100<<10))
+		for _, key := range []string{"a", "f", "l"} {
+			if _, _, err := m.client.SplitRange(ctx, m.kv.Name(), key+suffix); err != nil {
+				return err
+			}
+		}
+		for range leases {
+			if err := m.grant(ctx); err != nil {
+				return err
+			}
+			version := mirrored{value: c.newName("v"), lease: m.leases[len(m.leases)-1]}
+			if err := m.putVersion(ctx, c.newName(drawKey(r)), version); err != nil {
+				return err
+			}
+		}
+		largest := strings.Repeat("v", eval.MaxRequestBytes-len(suffix)-requestOverhead)
+		if err := m.putValue(ctx, drawKey(r)+suffix, largest); err != nil {
+			return err
+		}
+		file := c.newPath("snapshot")
+		defer os.Remove(file)
+		if _, err := c.operate(ctx, r, "snapshot save %s", file); err != nil {
+			return err
+		}
+		return errors.Join(m.restore(ctx, file), m.change(ctx, 8), c.awaitHealth(ctx))
+	})
+}
+
+// surviveOutage takes the quorum from some ranges of a keyspace. That must not affect the clients of its other ranges.
+func surviveOutage(ctx context.Context, c *Cluster, r *base.Rand) error {
+	return withMirror(ctx, c, r, false, func(m *mirror) error {
+		fragile := oneOf(r, "1", "2", "2") // replicas, so that the loss of any takes the quorum
+		err := errors.Join(m.split(ctx), m.change(ctx, 8), m.setReplicas(ctx, fragile), c.awaitQuiet(ctx))
+		if err != nil {
+			return err
+		}
+		nodes := drawNodes(c, r, 2)
+		victim, gateway := c.Nodes[nodes[0]], c.Nodes[nodes[1]]
+		err = m.useDuringOutage(through(ctx, gateway), victim)
+		if err = errors.Join(err, c.Restart(ctx, victim.Index)); err != nil {
+			return err
+		}
+		return errors.Join(m.setReplicas(ctx, "default"), c.awaitHealth(ctx), m.verify(ctx))
+	})
+}
+
+// useDuringOutage reads and watches all keys, and kills a node. It continues with the keys that other nodes hold.
+func (m *mirror) useDuringOutage(ctx context.Context, victim *Node) error {
+	c := m.c
+	ctx, cancel := c.withTimeout(clientv3.WithRequireLeader(ctx), watchTimeout)
+	defer cancel()
+	st, err := c.status(ctx, victim.Index)
+	if err != nil {
+		return err
+	}
+	client, err := c.newEtcdClient(ctx, m.kv.Name(), clientv3.Config{})
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	untilOutage, stop := context.WithCancel(ctx)
+	defer stop()
+	spared := make(map[string]clientv3.WatchChan)
+	for _, key := range strings.Split(mirrorKeys, "") {
+		isLost := func(r *clusterpb.RangeEntry) bool {
+			d := r.Descriptor_
+			return r.Keyspace == m.kv.Name() && desc.Contains(d, base.KeyspaceID(d.KeyspaceId), []byte(key)) &&
+				hasReplicaAt(st.Nodes, d, victim.ClientAddr)
+		}
+		if slices.ContainsFunc(st.Ranges, isLost) {
+			client.Watch(untilOutage, key)
+		} else {
+			spared[key] = client.Watch(ctx, key)
+		}
+	}
+	stop()
+	if err := c.Kill(victim.Index); err != nil {
+		return err
+	}
+	pause(ctx, nil, c.stretch(lastingFault))
+	for key, updates := range spared {
+		version := mirrored{value: c.newName("v")}
+		err := m.write(ctx, "put beside a lost range", map[string]mirrored{key: version}, func() (int64, error) {
+			return 0, onlyError(client.Put(ctx, key, version.value))
+		})
+		if err != nil {
+			return err
+		}
+		if update := <-updates; len(update.Events) != 1 || string(update.Events[0].Kv.Value) != version.value {
+			return errors.Join(fmt.Errorf("beside a lost range, a watch of %s returns %v", key, update.Events), update.Err())
+		}
+	}
+	return nil
+}
+
+// hibernationTime is the time after which the replicas of an idle range have left memory.
+const hibernationTime = 25 * time.Second
+
+// wakeUp lets the ranges of a mirror hibernate. Then it reads all of them while it changes one.
+func (m *mirror) wakeUp(ctx context.Context) error {
+	pause(ctx, nil, hibernationTime)
+	read, r := make(chan error, 1), base.NewRand(m.r.Uint64())
+	go func() {
+		read <- together(r, 4, func(r *base.Rand) error {
+			pause(ctx, nil, time.Duration(r.Int63n(int64(m.c.stretch(100*time.Millisecond)))))
+			reader := &mirror{r: r, keys: m.keys}
+			return reader.compare(ctx, m.kv)
+		})
+	}()
+	return errors.Join(m.reshape(ctx), <-read)
+}
+
+// replaySlowly watches the whole history of a mirror several times on one stream, which it reads late. The client
+// libraries would hide that from the node, because they queue responses.
+func (m *mirror) replaySlowly(ctx context.Context, first int64) error {
+	const watches = 3
+	client, err := m.c.newEtcdClient(ctx, m.kv.Name(), clientv3.Config{})
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	stream, err := pb.NewWatchClient(client.ActiveConnection()).Watch(ctx, grpc.MaxCallRecvMsgSize(math.MaxInt32))
+	all := &pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: first}
+	missing := 0
+	for i := 0; i < watches && err == nil; i++ {
+		err = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: all}})
+		for _, events := range m.changes {
+			missing += events
+		}
+	}
+	pause(ctx, nil, time.Second)
+	for reached := make(map[int64]int64); missing > 0 && err == nil; {
+		var resp *pb.WatchResponse
+		if resp, err = stream.Recv(); resp.GetCompactRevision() > 0 {
+			return nil // the cluster compacts by itself
+		}
+		before := reached[resp.GetWatchId()]
+		for _, e := range resp.GetEvents() {
+			if e.Kv.ModRevision <= before {
+				return wrongf("a slow watch of %s returns revision %d after %d", m.kv.Name(), e.Kv.ModRevision, before)
+			}
+			reached[resp.WatchId] = e.Kv.ModRevision
+			missing--
+		}
+	}
+	return err
+}
