@@ -39,7 +39,7 @@ func newMutants() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			chosen := slices.DeleteFunc(slices.Clone(all), func(m *mutants.Mutant) bool { return m.Virtual })
+			chosen := slices.DeleteFunc(slices.Clone(all), func(m *mutants.Mutant) bool { return m.Virtual && !tests })
 			if len(names) > 0 {
 				chosen = nil
 			}

@@ -32,7 +32,7 @@ type Mutant struct {
 	Effect     string     // what goes wrong
 	Reproduces string     // the bug that it stands for
 	Tests      [][]string // arguments of go test that find it
-	Virtual    bool       // it lies in code that only real nodes run
+	Virtual    bool       // the simulator does not run its code
 	Files      []Patch
 }
 

@@ -38,6 +38,9 @@ func TestPatchesApply(t *testing.T) {
 		for _, args := range m.Tests {
 			fmt.Fprintf(&head, "Test: %s\n", strings.Join(args, " "))
 		}
+		if m.Virtual {
+			fmt.Fprintln(&head, virtualLine)
+		}
 		changed := make(map[string]string)
 		for i := range m.Files {
 			p := &m.Files[i]

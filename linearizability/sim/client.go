@@ -8,7 +8,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
 )
@@ -43,7 +42,7 @@ func (c *client) next() {
 		w.opsLeft--
 		c.do(req, false, func(op *linearizability.Op) {
 			c.r.workload.Ended(op)
-			if resp, ok := op.Response.(*followpb.FollowResponse); op.Outcome != linearizability.OK || ok && (resp.Broken || c.rand.Int63n(4) == 0) {
+			if op.Outcome != linearizability.OK {
 				c.to = w.servingNode(int(c.rand.Int63n(int64(len(w.nodes)))))
 			}
 			c.next()
@@ -53,7 +52,7 @@ func (c *client) next() {
 
 // actsInBursts reports whether the clients of a range act in simultaneous bursts, so that requests for several ranges overlap.
 func (r *rangeInfo) actsInBursts() bool {
-	return r.workloadName == snapshot || r.crossesRanges && !r.usesLeases && !r.usesWatches
+	return r.workloadName == snapshot || r.crossesRanges && !r.usesLeases
 }
 
 // pause returns the time of the next request.
@@ -86,7 +85,7 @@ func (c *client) do(req proto.Message, final bool, done func(*linearizability.Op
 		c.r.history.Return(op, outcome, m, text)
 		w.note(noteReturn, uint64(c.i), uint64(op.Invoked), uint64(outcome))
 		if w.tracing() {
-			w.tracef("client %d of %s: %s %s %s", c.i, c.r.id, outcome, text, describe(m))
+			w.tracef("client %d of %s: %s %s %v", c.i, c.r.id, outcome, text, m)
 		}
 		switch outcome {
 		case linearizability.OK:
@@ -106,10 +105,6 @@ func (c *client) do(req proto.Message, final bool, done func(*linearizability.Op
 		default:
 			end(outcome, nil, err.Error())
 		}
-	}
-	if f, ok := req.(*followpb.FollowRequest); ok {
-		c.follow(op, f, answer)
-		return
 	}
 	w.queue.put(w.now+clientTimeout, func() { answer(nil, &base.Ambiguous{Cause: errDeadline}) })
 	if c.r.shard != nil {
@@ -145,7 +140,7 @@ var errRefused = errors.New("connection refused")
 // reads reports whether a request is read-only.
 func reads(req proto.Message) bool {
 	switch r := req.(type) {
-	case *pb.RangeRequest, *followpb.FollowRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
+	case *pb.RangeRequest, *pb.LeaseTimeToLiveRequest, *pb.LeaseLeasesRequest:
 		return true
 	case *pb.TxnRequest:
 		return readsOnly(r)

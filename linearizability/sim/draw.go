@@ -70,7 +70,7 @@ func Draw(seed uint64, only Only) *Plan {
 	drawSplits(r, p, only)
 	drawMerges(r, p, only)
 	drawPlacement(r, p, only)
-	drawWatches(r, p, only)
+	drawLocks(r, p, only)
 	drawTargeted(r, p, only)
 	drawCopies(r, p, only)
 	drawShards(r, p, only)
@@ -100,19 +100,18 @@ func (n *node) clusterVersion() base.Version {
 	return base.VersionLogFormats
 }
 
-// drawWatches replaces some workloads by watches and locks.
-func drawWatches(r *base.Rand, p *Plan, only Only) {
+// drawLocks replaces some workloads by locks.
+func drawLocks(r *base.Rand, p *Plan, only Only) {
 	for i, name := range p.Workload {
-		into, cut := [2]string{"watch", "lock"}, name == spread || name == snapshot
+		into, cut := "lock", name == spread || name == snapshot
 		if cut {
-			into = [2]string{"spread-watch", "spread-lock"}
+			into = "spread-lock"
 		}
-		x := r.Int63n(5)
-		if x >= 2 {
+		if r.Int63n(4) > 0 {
 			continue
 		}
-		p.Workload[i] = into[x]
-		for range 4 { // so that the watched keys are soon in several ranges
+		p.Workload[i] = into
+		for range 4 { // so that the locks are soon in several ranges
 			f := Fault{Kind: "split", At: between(r, p.Length/20, p.Length/3)}
 			if drawSplit(r, p, &f); cut && only.allows("W12") {
 				p.Faults = append(p.Faults, f)

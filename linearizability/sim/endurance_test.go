@@ -37,7 +37,7 @@ func TestEndurance(t *testing.T) {
 	days := *enduranceDays
 	w := newWorld(&Plan{
 		Version: PlanVersion, Seed: *enduranceSeed, Nodes: survivors + 2 + days/2, Spare: days / 2, Allocator: true,
-		Ranges: 4, Workload: []string{"txn", "cross-bank", "cross-lock", "cross-watch"}, Clients: 2, Think: time.Second, LogKeep: 20, SegmentBytes: 8192,
+		Ranges: 4, Workload: []string{"txn", "cross-bank", "cross-lock", "cross-append"}, Clients: 2, Think: time.Second, LogKeep: 20, SegmentBytes: 8192,
 		Network: NetworkPlan{Delay: time.Millisecond, Jitter: time.Millisecond}, Disk: DiskPlan{Sync: time.Millisecond, Apply: time.Millisecond},
 	}, nil)
 	defer w.close()
@@ -185,8 +185,6 @@ func (s *sizeWalk) walkStruct(v reflect.Value, field string) {
 	switch path := t.PkgPath(); {
 	case t == reflect.TypeFor[world](), t == reflect.TypeFor[node](), t == reflect.TypeFor[faultyEngine](), t == reflect.TypeFor[engine.Mem]():
 		return // the surroundings of the process
-	case t == reflect.TypeFor[watcher]():
-		return // a client, with the responses that it has not read
 	case strings.HasSuffix(path, "/versioncache"), t.String() == "raftgroup.recent":
 		return // caches with a limit in bytes, which these workloads do not reach
 	case strings.Contains(path, "/cairn/api/"), strings.Contains(path, "etcd/api"), strings.Contains(path, "protobuf"):

@@ -256,9 +256,6 @@ func (g *gateway) try(c *call) {
 	if !c.write && !leads && c.multi.barrier == nil && g.p.store.View(id) != nil {
 		to = here
 	}
-	if _, pulls := c.req.(*rangepb.ChangesRequest); pulls && to != here {
-		to = g.pullTarget(c, route.Order(d, route.LocalReplica{Node: here}))
-	}
 	c.tries++
 	c.multi.lastNode = to
 	failed := func(m proto.Message, err error) {
@@ -313,12 +310,8 @@ func (g *gateway) serveLocal(id base.RangeID, c *call, deadline base.Instant, do
 		g.readAtIndex(id, c, deadline, done)
 		return
 	}
-	switch req := c.req.(type) {
-	case *rangepb.QueryLeasesRequest:
+	if req, ok := c.req.(*rangepb.QueryLeasesRequest); ok {
 		done(g.answerLeaseQuery(id, req))
-		return
-	case *rangepb.ChangesRequest:
-		g.serveChanges(id, req, done)
 		return
 	}
 	if r, ok := c.req.(*pb.RangeRequest); ok && r.Serializable {

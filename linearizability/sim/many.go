@@ -231,10 +231,8 @@ func (s *Summary) Merge(o *Summary) {
 	s.Failures = append(s.Failures, o.Failures...)
 }
 
-// requiredSituations are the situations of watches, leases and shards that every large run must reach.
+// requiredSituations are the situations of leases and shards that every large run must reach.
 var requiredSituations = [...]string{
-	"watch events", "watches from a start revision", "multi-range watches", "watches on a shared stream", "watches canceled by compaction",
-	"watches with a broken stream", "watch progress notifications", "watch pulls", "watch pulls in several pages", "revision bumps of idle ranges",
 	"leases granted", "leases attached to another range", "leases expired", "leases expired in several ranges",
 	"shard requests served", "shard hand-overs", "shard copies built", "shard copies failed halfway", "shard copies rewound", "shard copies deleted", "agents detached",
 	"entries with several commands", "log segments recycled",

@@ -11,7 +11,6 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
-	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
@@ -72,7 +71,6 @@ type process struct {
 	gateway  *gateway
 	ranges   *rangeController
 
-	watchServer *watchServer
 	leaseServer *leaseServer
 	shards      []*shardServer
 	agent       *agentLink // only in runs with agents
@@ -134,10 +132,10 @@ func (n *node) start() {
 		SegmentBytes: w.plan.SegmentBytes, ClusterVersion: n.clusterVersion(), OnFatal: p.fatal,
 	})
 	if err == nil {
-		p.watchServer, p.leaseServer = newWatchServer(p), newLeaseServer(p)
+		p.leaseServer = newLeaseServer(p)
 		p.addShards()
 		p.gateway, p.ranges, p.membership, p.placement = newGateway(p), newRangeController(p), newMembership(p), newPlacement(p)
-		p.store.Observe(store.Observers{Replicas: []store.ReplicaObserver{p}, Applies: []store.ApplyObserver{p.leaseServer.lessor, p}, Events: p})
+		p.store.Observe(store.Observers{Replicas: []store.ReplicaObserver{p}, Applies: []store.ApplyObserver{p.leaseServer.lessor, p}})
 		p.driver, err = p.store.StartStepped(processTransport{p})
 	}
 	if err != nil {
@@ -411,7 +409,6 @@ func (n *node) die(why string) {
 	w.rules.checkCrashImage(n)
 	p.leaseServer.lessor.Stop()
 	p.gateway.resetClients()
-	p.watchServer.reset()
 	w.resetConnections(n.i, n.incarnation)
 }
 
@@ -575,9 +572,3 @@ func (t processTransport) Peers() []transport.PeerStatus { return nil }
 func (t processTransport) Close() {}
 
 var _ engine.Engine = (*faultyEngine)(nil)
-
-// OnEvents implements store.EventObserver.
-func (p *process) OnEvents(a watchhub.Applied) { p.watchServer.onApplied(a) }
-
-// OnReplicaRemoved implements store.EventObserver.
-func (p *process) OnReplicaRemoved(id base.RangeID) { p.watchServer.onReplicaRemoved(id) }

@@ -1,27 +1,22 @@
 package sim
 
 import (
-	"bytes"
 	"errors"
-	"fmt"
 	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/linearizability"
-	"github.com/cairndb/cairn/linearizability/workloads"
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 )
 
 // Targeted faults create situations that random faults rarely reach, because several events must coincide in one range: a removal that
-// would lose the quorum, a replica change proposed by two drivers, a split under a watch on a lagging node. Each was added because a planted
-// bug had survived.
+// would lose the quorum, or a replica change proposed by two drivers. Each was added because a planted bug had survived.
 
 var targetedKinds = append([]kind{
 	{"shrink", "F12", "shrink a range to two nodes, one of which is down, and later grow it again", func(r *base.Rand, p *Plan, f *Fault) {
@@ -43,10 +38,6 @@ var targetedKinds = append([]kind{
 		in.w.publishRepeats++
 		return func() { in.w.publishRepeats-- }, true
 	}},
-	{"split-heap", "W12", "split a watched range while the node that serves the watches does not apply", func(r *base.Rand, p *Plan, f *Fault) {
-		drawSplit(r, p, f)
-		f.Node, f.For = int(r.Int63n(int64(p.Nodes))), between(r, 4*time.Second, 6*time.Second)
-	}, splitHeap},
 }, mergeStepKinds...)
 
 // drawTargeted adds targeted faults to a plan. It draws after the other faults, so that those do not depend on it.
@@ -80,15 +71,6 @@ func drawTargeted(r *base.Rand, p *Plan, only Only) {
 			}
 		}
 	}
-	if slices.ContainsFunc(p.Workload[1:], usesWatches) && r.Int63n(4) > 0 { // the first keyspace is a single range
-		add("split-heap", 1+r.Int63n(3))
-	}
-}
-
-// usesWatches reports whether the clients of a workload use watches.
-func usesWatches(name string) bool {
-	kind, ok := workloads.Named(name)
-	return ok && kind.UsesWatches
 }
 
 // shrinkAfter is the time that a node is down before a range is moved to that node and one other: long enough that every driver must
@@ -135,75 +117,6 @@ func shrink(in *injector, f *Fault) (func(), bool) {
 	}, true
 }
 
-// splitHeap starts a watch at a follower, blocks the follower's applies, and splits the range. The follower later applies the preceding
-// writes to both sides together with the split.
-func splitHeap(in *injector, f *Fault) (func(), bool) {
-	w := in.w
-	r, n := w.watchableRange(f)
-	if r == nil {
-		return nil, false
-	}
-	w.watchAll(r, n, f.For)
-	over, goesOn := false, func() {}
-	end := func() {
-		over = true
-		goesOn()
-		goesOn = func() {}
-	}
-	after := func(d time.Duration, do func()) {
-		w.queue.put(w.now+d, func() {
-			if !over && !in.healed && !w.merged[r.id] {
-				do()
-			}
-		})
-	}
-	after(watchSetupTime, func() {
-		n.slow.applyStalls++
-		goesOn = func() {
-			n.slow.applyStalls--
-			if p := n.process; p != nil {
-				p.do(func() {})
-			}
-		}
-		after(time.Duration(500+f.Amount>>20%1500)*time.Millisecond, func() {
-			if l := w.leader(r); l != nil && l.pauses == 0 {
-				w.count("splits behind a lagging node with watches")
-				l.process.do(func() { l.process.ranges.splitWatched(r, uint64(f.Amount)) })
-			}
-			after(watchSetupTime, end)
-		})
-	})
-	return end, true
-}
-
-const (
-	watchedKey     = "w/"                   // prefix of all watched keys
-	watchSetupTime = 300 * time.Millisecond // time to create a watch or to commit a split, without faults
-)
-
-// watchableRange returns a range with watched keys, and a node with a follower replica.
-func (w *world) watchableRange(f *Fault) (*rangeInfo, *node) {
-	for i := range w.ranges {
-		r := w.ranges[(f.Range+i)%len(w.ranges)]
-		if kind, _ := workloads.Named(r.workloadName); !kind.UsesWatches || !r.ks.Splits() || kind.SplitKey == nil && !desc.Contains(w.newest(r), r.ks, []byte(watchedKey)) {
-			continue
-		}
-		leader := w.leader(r)
-		for k := range w.nodes {
-			n := w.nodes[(f.Node+k)%len(w.nodes)]
-			if leader != nil && n != leader && n.process != nil && n.process.store.View(r.id) != nil {
-				return r, n
-			}
-		}
-	}
-	return nil, nil
-}
-
-// watchAll creates a client that watches the keyspace of a range at a node. The watch is checked like all others.
-func (w *world) watchAll(r *rangeInfo, n *node, d time.Duration) {
-	w.requestAt(r, n, &followpb.FollowRequest{Key: []byte{0}, RangeEnd: []byte{0}, ForMicros: d.Microseconds()}, func(*linearizability.Op) {})
-}
-
 // requestAt creates a client that sends one request for the keyspace of a range to a node.
 func (w *world) requestAt(r *rangeInfo, n *node, req proto.Message, done func(*linearizability.Op)) {
 	for _, o := range w.ranges {
@@ -215,19 +128,6 @@ func (w *world) requestAt(r *rangeInfo, n *node, req proto.Message, done func(*l
 			return
 		}
 	}
-}
-
-// splitWatched splits a range between watched keys or, if the workload forbids that, so that the right range has all of them.
-func (m *rangeController) splitWatched(r *rangeInfo, draw uint64) {
-	if kind, _ := workloads.Named(r.workloadName); kind.SplitKey != nil {
-		m.split(r, draw)
-		return
-	}
-	start := m.p.n.w.newest(r).Start
-	if !bytes.HasPrefix(start, []byte("v")) {
-		start = []byte("v")
-	}
-	m.splitAt(r, fmt.Appendf(nil, "%s%d", start, draw%10))
 }
 
 // repeatStep proposes a completed replica change again, like a second driver. It must be refused, since its generation is old.

@@ -19,7 +19,6 @@ var targeted = []struct {
 	{"shrink", "ranges shrunk to two nodes"},
 	{"step-again", "repeated replica changes refused"},
 	{"publish-late", "old descriptors republished"},
-	{"split-heap", "splits behind a lagging node with watches"},
 	{"merge-nap", "merges with a stalled driver"},
 	{"confirm-torn", "disks stalled before a merge confirmation"},
 	{"merge-read", "reads at a node unaware of a merge"},
@@ -33,8 +32,6 @@ func targetedPlan(kind FaultKind, seed uint64) *Plan {
 	p.Length, p.Ops, p.Think = 40*time.Second, 3000, 100*time.Millisecond
 	p.Clock = nil
 	switch kind {
-	case "split-heap":
-		p.Workload[1] = "spread-watch"
 	case "step-again", "publish-late":
 		p.Faults = append(p.Faults, Fault{Kind: "churn", At: 2 * time.Second, For: 20 * time.Second, Amount: 2000})
 	case "merge-nap", "confirm-torn", "merge-read":

@@ -18,7 +18,6 @@ const (
 	noteFault
 	noteSnapshot
 	noteChecksum
-	noteWatch
 )
 
 // note adds an event to the hash of the run. args must contain everything that could differ between runs.

@@ -8,7 +8,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/followpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/agentwire"
 	"github.com/cairndb/cairn/internal/base"
@@ -71,8 +70,8 @@ type rangeInfo struct {
 	clients      []*client
 	shard        *shardInfo // nil unless the range stands for a shard
 
-	usesWatches, usesLeases bool // whether the workload uses watches, client leases
-	crossesRanges           bool
+	usesLeases    bool // whether the workload uses client leases
+	crossesRanges bool
 }
 
 // Limits that stop a run which does not terminate.
@@ -129,12 +128,12 @@ func (w *world) addRange(id base.RangeID, ks base.KeyspaceID, workload string) *
 	}
 	if workload != "" {
 		kind, ok := workloads.Named(workload)
-		if !ok {
-			w.violate("plan", "unknown workload %q", workload)
+		if !ok || kind.UsesWatches {
+			w.violate("plan", "unknown workload %q; those with watches need real nodes", workload)
 			return r
 		}
 		r.workload, r.history = kind.New("", 0), &linearizability.History{Clock: func() time.Duration { return w.now }}
-		r.usesWatches, r.usesLeases, r.crossesRanges = kind.UsesWatches, kind.UsesLeases, kind.CrossesRanges
+		r.usesLeases, r.crossesRanges = kind.UsesLeases, kind.CrossesRanges
 	}
 	w.ranges, w.byID[id] = append(w.ranges, r), r
 	return r
@@ -283,7 +282,7 @@ func (w *world) run() {
 	w.check()
 }
 
-// minConcurrentClients is the minimum number of clients for workloads that need concurrency: multi-range reads, watches and locks.
+// minConcurrentClients is the minimum number of clients for workloads that need concurrency: multi-range reads and locks.
 const minConcurrentClients = 4
 
 func (w *world) addClients(r *rangeInfo) {
@@ -291,7 +290,7 @@ func (w *world) addClients(r *rangeInfo) {
 		return
 	}
 	clients := w.plan.Clients
-	if r.actsInBursts() || r.usesWatches || r.usesLeases {
+	if r.actsInBursts() || r.usesLeases {
 		clients = max(clients, minConcurrentClients)
 	}
 	for i := range clients {
@@ -401,10 +400,6 @@ func (w *world) close() {
 func (w *world) doSync(c *client, req proto.Message, final bool) *linearizability.Op {
 	var op *linearizability.Op
 	c.do(req, final, func(o *linearizability.Op) { op = o })
-	limit := 2 * clientTimeout
-	if f, ok := req.(*followpb.FollowRequest); ok {
-		limit += time.Duration(f.ForMicros) * time.Microsecond
-	}
-	w.until(w.now+limit, func() bool { return op != nil })
+	w.until(w.now+2*clientTimeout, func() bool { return op != nil })
 	return op
 }
