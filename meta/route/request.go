@@ -64,7 +64,10 @@ func (q *Request) Failed(c *Cache, err error, now base.Instant) (next Next) {
 	next.Wait = try.Wait
 	if try.Suspect && asked != nil {
 		q.suspect = true
-		if c.MarkSuspect(asked, now) {
+		// The first nodes cache the descriptor of sys while it has one or two replicas, and keep it for as long as those
+		// answer. They cannot elect a successor, so waiting for an election is pointless.
+		early := q.Keyspace == base.KeyspaceSys && len(asked.Replicas) < 3
+		if c.markSuspect(asked, now, early) {
 			next.Refresh = asked
 		}
 	}
