@@ -113,7 +113,7 @@ func (m *mirror) useDuringOutage(ctx context.Context, victim *Node) error {
 			return err
 		}
 		if update := <-updates; len(update.Events) != 1 || string(update.Events[0].Kv.Value) != version.value {
-			return errors.Join(fmt.Errorf("beside a lost range, a watch of %s returns %v", key, update.Events), update.Err())
+			return fmt.Errorf("beside a lost range, a watch of %s returns %v, %v", key, update.Events, update.Err())
 		}
 	}
 	return nil

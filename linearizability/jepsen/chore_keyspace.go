@@ -19,8 +19,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 )
 
-// mirror is a keyspace with a single writer for each key, and a map that must have the same content. After an error of a write, its
-// content is unknown, and it can only be dropped.
+// mirror is a keyspace with a single writer for each key, and a map that must have the same content. After an error
+// of a write, its content is unknown, and it can only be dropped.
 type mirror struct {
 	c       *Cluster
 	r       *base.Rand

@@ -16,7 +16,8 @@ import (
 )
 
 // Targeted faults create situations that random faults rarely reach, because several events must coincide in one range: a removal that
-// would lose the quorum, or a replica change proposed by two drivers. Each was added because a planted bug had survived.
+// would lose the quorum, or a replica change proposed by two drivers. Each was added because a planted bug had
+// survived.
 
 var targetedKinds = append([]kind{
 	{"shrink", "F12", "shrink a range to two nodes, one of which is down, and later grow it again", func(r *base.Rand, p *Plan, f *Fault) {

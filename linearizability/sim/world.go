@@ -282,7 +282,8 @@ func (w *world) run() {
 	w.check()
 }
 
-// minConcurrentClients is the minimum number of clients for workloads that need concurrency: multi-range reads and locks.
+// minConcurrentClients is the minimum number of clients for workloads that need concurrency: multi-range reads and
+// locks.
 const minConcurrentClients = 4
 
 func (w *world) addClients(r *rangeInfo) {

@@ -198,8 +198,8 @@ func (c *candidate) take(node base.NodeID, r *recoverypb.Replica) {
 	}
 }
 
-// firstRanges returns the ranges with which keyspaces were created, according to the best replica of sys. It omits shard
-// groups, which start with many ranges.
+// firstRanges returns the ranges with which keyspaces were created, according to the best replica of sys. It omits
+// shard groups, which start with many ranges.
 func (p *planner) firstRanges() (all []*metapb.RangeDescriptor) {
 	for _, s := range p.surveys {
 		if base.NodeID(s.NodeId) != p.ranges[uint64(base.RangeSys)].node {

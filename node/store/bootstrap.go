@@ -69,7 +69,7 @@ func (s *Store) CreateReplicas(ds ...*metapb.RangeDescriptor) error {
 	return s.createReplicas(ds, true)
 }
 
-// CreateFollowers is like CreateReplicas, but the replicas campaign only if no other has won the first election in time.
+// CreateFollowers is like CreateReplicas, but the replicas campaign only after an election timeout.
 func (s *Store) CreateFollowers(ds ...*metapb.RangeDescriptor) error {
 	return s.createReplicas(ds, false)
 }
