@@ -34,7 +34,7 @@ func LoadTLS(dir string) (*tls.Config, error) {
 		if !errors.Is(err, errKeyPair) || attempt == attempts {
 			return cfg, err
 		}
-		<-time.After(interval)
+		pause(context.Background(), interval)
 	}
 }
 

@@ -32,7 +32,6 @@ type gateway struct {
 	remoteCalls map[uint64]*call
 	nextID      uint64
 	clientCalls []*call               // unanswered calls from clients, in order
-	nextReplica uint64                // round-robin counter for requests that any replica can serve
 	recovering  bool                  // a look for overdue transactions is queued
 	coroutines  map[*coroutine]func() // with the function that stops each
 }
