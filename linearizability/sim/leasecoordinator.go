@@ -93,6 +93,13 @@ func (s *leaseExecutor) proposeWrite(key []byte, cmd *kvpb.Command) (proto.Messa
 // AllowsTxns implements lease.Executor.
 func (s *leaseExecutor) AllowsTxns() (bool, error) { return s.g.p.store.AllowsTxns(), nil }
 
+// Each implements lease.Executor. A coroutine makes one step at a time.
+func (*leaseExecutor) Each(n int, do func(i int)) {
+	for i := range n {
+		do(i)
+	}
+}
+
 // DetachAll implements lease.Executor.
 func (s *leaseExecutor) DetachAll(l *kvpb.LeaseRecord) (int64, error) {
 	s.g.p.n.w.count("leases ended by a transaction")

@@ -25,9 +25,9 @@ import (
 // another range when a write there needs it, and detaches it from all ranges when it ends. The stored state changes only by commands in the logs of
 // these ranges. Each step may be repeated, and the leader of the anchor range continues a sequence that was interrupted.
 //
-// An Executor carries out the steps: Leases does so in the caller's goroutine, and the simulator can crash a node between two steps.
+// An Executor carries out the steps: Leases does so with the router, and the simulator can crash a node between two steps.
 
-// Executor carries out one step at a time.
+// Executor carries out the steps of a Coordinator.
 type Executor interface {
 	// Propose sends a command to the range that holds key, and returns its response.
 	Propose(key []byte, cmd *kvpb.Command) (proto.Message, error)
@@ -41,6 +41,8 @@ type Executor interface {
 	AllowsTxns() (bool, error)
 	// DetachAll runs txn.Detach.
 	DetachAll(*kvpb.LeaseRecord) (revision int64, err error)
+	// Each calls do for 0 <= i < n, and waits for the calls. They may run in parallel, and so may their steps.
+	Each(n int, do func(i int))
 }
 
 // Coordinator coordinates the leases of a keyspace.
@@ -188,29 +190,53 @@ func (c Coordinator) WriteAttached(key []byte, cmd *kvpb.Command) (msg proto.Mes
 // attachAll attaches the lease of each put to the range of its key, and reports whether any of the leases may exist. If one does not, a transaction may
 // still take the branch that does not use it. refused reports that a range refused a lease that its anchor range had just confirmed.
 func (c Coordinator) attachAll(puts []*pb.PutRequest) (there, refused bool, err error) {
-	tried := make(map[int64][]*kvpb.LeaseSpan)
-	for _, put := range puts {
-		if eval.LeaseSpanHas(tried[put.Lease], put.Key) {
-			continue
+	all, err := c.planAttachments(puts)
+	if err != nil {
+		return false, false, err
+	}
+	c.Each(len(all), func(i int) {
+		a := &all[i]
+		a.attached, a.err = c.attach(a.put.Key, a.put.Lease, a.target, a.observed)
+	})
+	for _, a := range all {
+		if a.err != nil && !NotFound(a.err) {
+			return false, false, a.err
 		}
-		observed, err := c.Revision(put.Key)
-		if err != nil {
-			return false, false, err
-		}
-		r, err := c.Descriptor(put.Key)
-		if err != nil {
-			return false, false, err
-		}
-		tried[put.Lease] = append(tried[put.Lease], &kvpb.LeaseSpan{Start: r.Start, End: r.End})
-		attached, err := c.attach(put.Key, put.Lease, r, observed)
-		if err != nil && !NotFound(err) {
-			return false, false, err
-		}
-		if err == nil {
-			there, refused = true, refused || !attached
+		if a.err == nil {
+			there, refused = true, refused || !a.attached
 		}
 	}
 	return there, refused, nil
+}
+
+// attachment contains the arguments and the results of a call of attach.
+type attachment struct {
+	put      *pb.PutRequest
+	target   *metapb.RangeDescriptor
+	observed int64
+	attached bool
+	err      error
+}
+
+// planAttachments returns one attachment for each pair of a lease and a range. It reads each range once.
+func (c Coordinator) planAttachments(puts []*pb.PutRequest) (all []attachment, err error) {
+	for _, put := range puts {
+		sameRange := func(a attachment) bool { return desc.Contains(a.target, c.Keyspace, put.Key) }
+		if slices.ContainsFunc(all, func(a attachment) bool { return a.put.Lease == put.Lease && sameRange(a) }) {
+			continue
+		}
+		next := attachment{put: put}
+		if i := slices.IndexFunc(all, sameRange); i >= 0 {
+			next.target, next.observed = all[i].target, all[i].observed
+		} else if next.observed, err = c.Revision(put.Key); err == nil {
+			next.target, err = c.Descriptor(put.Key)
+		}
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, next)
+	}
+	return all, nil
 }
 
 // attach attaches a lease to r, the range of key. observed is a revision of that range from before the call. GrantedRevision is no revision,

@@ -6,6 +6,7 @@ import (
 	"sync"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/protobuf/proto"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -55,7 +56,7 @@ func (l *Leases) query(ctx context.Context, ks base.KeyspaceID, key []byte, newQ
 	return out, err
 }
 
-// steps executes the steps of a Coordinator in the caller's goroutine.
+// steps executes the steps of a Coordinator with the router.
 type steps struct {
 	l   *Leases
 	ctx context.Context
@@ -88,6 +89,19 @@ func (s steps) Revision(key []byte) (int64, error) {
 // Descriptor implements Executor.
 func (s steps) Descriptor(key []byte) (*metapb.RangeDescriptor, error) {
 	return s.l.router.Descriptor(s.ctx, s.ks, key)
+}
+
+// Each implements Executor.
+func (steps) Each(n int, do func(i int)) {
+	var all errgroup.Group
+	all.SetLimit(stepsAtOnce)
+	for i := range n {
+		all.Go(func() error {
+			do(i)
+			return nil
+		})
+	}
+	_ = all.Wait() // no call returns an error
 }
 
 // AllowsTxns implements Executor.

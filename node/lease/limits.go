@@ -8,6 +8,8 @@ const (
 	// end of the lease as soon as the first detachment starts, so the second attempt nearly always settles it. It also limits the retries of
 	// keep-alives after splits.
 	leaseAttachTries = 4
+	// stepsAtOnce limits the parallel attachments of one write. Few transactions name more leases or ranges.
+	stepsAtOnce = 16
 	// leaseAttachRefusals limits the further attempts after a range refused an attachment, because it had just detached a lease of the same group.
 	// Above the limit, the write fails with a *base.Throttled, which clients may retry.
 	leaseAttachRefusals = 16

@@ -137,3 +137,26 @@ func TestLeaseIsListedOnceDuringMerge(t *testing.T) {
 		}
 	})
 }
+
+// Each attachment takes several round trips, and all count against the time-out of one request.
+func TestLeasesOfOneWriteAreAttachedInParallel(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const delay = time.Second
+		c, puts := newCluster(t, 1, 2), &pb.TxnRequest{}
+		for i, key := range []string{"0a", "0b", "0c"} {
+			id := anchoredIn(1, int64(i))
+			c.grant(id, 60)
+			puts.Success = append(puts.Success, putOp(key, id))
+		}
+		slow := c.interleave(func(_ []byte, cmd *kvpb.Command) {
+			if cmd.GetLeaseAttach() != nil {
+				<-time.After(delay)
+			}
+		})
+		start := time.Now()
+		_, err := slow.Write([]byte("0a"), &kvpb.Command{Body: &kvpb.Command_Txn{Txn: routertest.Encode(puts)}})
+		if took := time.Since(start); err != nil || took >= 2*delay {
+			t.Errorf("got error %v after %s, want success after %s", err, took, delay)
+		}
+	})
+}
