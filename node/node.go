@@ -355,8 +355,9 @@ func (n *Node) startMember(m *member) error {
 	n.server.Provide(server.Parts{
 		Router: m.router, Leases: m.leases, Watches: m.watches, Keyspaces: m.ranges.Keyspaces(), Members: tokenMembers{m.members, m.authority}, Maintenance: m.maintenance,
 		Operations: m.ops, Store: nodeStore{m.store, m, n.disk}, Shards: m.shards, Events: m.events, Users: m.users, Delivery: m.delivery,
-		Console: m.console,
-		Bundle:  n.bundleFiles(m),
+		Console:   m.console,
+		RoundTrip: m.store.RoundTrip,
+		Bundle:    n.bundleFiles(m),
 	})
 	m.ops.Start() // it asks the server for the status of the cluster
 	m.console.Start()

@@ -209,14 +209,15 @@ func (s *Server) handle(
 	return resp, err
 }
 
-// limit runs a handler, and limits its time. A client request takes at most Config.RequestTimeout, whatever its
-// deadline: a client that would wait longer is better served by another node. One that may visit many ranges takes
-// until the client's deadline, if there is one.
+// limit runs a handler, and limits its time. A client request takes at most Config.RequestTimeout plus
+// requestRoundTrips, whatever its deadline: a client that would wait longer is better served by another node. One that
+// may visit many ranges takes until the client's deadline, if there is one.
 func (s *Server) limit(ctx context.Context, method string, req any, handler grpc.UnaryHandler) (any, error) {
 	_, hasDeadline := ctx.Deadline()
 	if clientRequest(method) && !waitsForClients(method) && !unbounded(method) && !(hasDeadline && manyRanges(method)) {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeoutCause(ctx, s.services.RequestTimeout, errServerTimeout)
+		timeout := s.services.RequestTimeout + s.services.roundTrips(requestRoundTrips)
+		ctx, cancel = context.WithTimeoutCause(ctx, timeout, errServerTimeout)
 		defer cancel()
 	}
 	resp, err := handler(ctx, req)

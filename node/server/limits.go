@@ -80,6 +80,11 @@ const (
 	inUseRate = 0.5
 	// healthTimeout limits a health probe, whose checks run in parallel: half of a kubelet's default timeout.
 	healthTimeout = 500 * time.Millisecond
+	// requestRoundTrips extends the time-out of a request on slow links. A transaction over several ranges that must
+	// attach leases first takes about 25 round trips. statusRoundTrips extends that of a node's status, which may fill
+	// several windows of its stream.
+	requestRoundTrips = 20
+	statusRoundTrips  = 8
 	// transferGrace is the time for which a probe, or a call that requires a leader, waits for one. During a planned
 	// transfer, the replicas know no leader for about a round trip. It is shorter than healthTimeout.
 	transferGrace = 350 * time.Millisecond

@@ -42,6 +42,8 @@ type Parts struct {
 	Events      *events.Log
 	Delivery    Delivery
 	Console     *console.Console
+	// RoundTrip returns the usual round trip to other nodes. It may be nil.
+	RoundTrip func() time.Duration
 	// Bundle passes the files of a debug bundle that only the node can make to add. It leaves out records before a time in Unix microseconds.
 	Bundle func(since int64, add func(name string, data []byte) error) error
 }
@@ -176,6 +178,14 @@ type services struct {
 
 // node returns the parts of the node. Admission (admission.go) ensures that it is a member.
 func (c *services) node() *Parts { return c.parts.Load() }
+
+// roundTrips returns the time that n round trips to other nodes usually take; 0 if it is unknown.
+func (c *services) roundTrips(n time.Duration) time.Duration {
+	if p := c.node(); p != nil && p.RoundTrip != nil {
+		return n * p.RoundTrip()
+	}
+	return 0
+}
 
 // Identity identifies this node.
 func (c *services) Identity() Identity { return c.Bootstrap.Identity() }

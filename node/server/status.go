@@ -70,7 +70,7 @@ func (c *services) askAll(ctx context.Context, req *clusterpb.NodeStatusRequest)
 			continue
 		}
 		g.Go(func() error {
-			asking, cancel := context.WithTimeout(ctx, c.StatusTimeout)
+			asking, cancel := context.WithTimeout(ctx, c.StatusTimeout+c.roundTrips(statusRoundTrips))
 			defer cancel()
 			if base.NodeID(n.NodeId) == own.NodeID {
 				answers[i].status, answers[i].err = c.nodeStatus(asking, req)

@@ -3,6 +3,7 @@ package store
 import (
 	"errors"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/protobuf/proto"
 
@@ -81,3 +82,6 @@ func (s *Store) RoundTrips(node base.NodeID) histogram.Totals {
 	}
 	return h.Totals()
 }
+
+// RoundTrip returns a moving average of the round trips to all peers. It is at most 300 ms, and takes no lock.
+func (s *Store) RoundTrip() time.Duration { return time.Duration(s.supports.roundTrip.Load()) }

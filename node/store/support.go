@@ -26,6 +26,7 @@ type supports struct {
 	cells       sync.Map     // base.NodeID → *cell
 	disk        atomic.Int64 // when the latest batch that is known to be durable was written
 	diskStalled atomic.Bool  // the disk is stalled, so no support is requested
+	roundTrip   atomic.Int64 // see Store.RoundTrip
 	lenders     lenders
 	progress    progress
 	wake        chan struct{} // capacity 1; signals that the next pass may be due earlier
@@ -259,6 +260,7 @@ func (p *supports) onAnswer(from base.NodeID, a support.Answer) {
 			p.roundTrips[from] = &histogram.Histogram{}
 		}
 		p.roundTrips[from].Record(now.Sub(sent))
+		p.roundTrip.Add((int64(min(now.Sub(sent), maxRoundTrip)) - p.roundTrip.Load()) / 8) // as in TCP (RFC 6298)
 	}
 	fresh := p.req.Answered(now, from, a)
 	token, until := p.req.Support(from)
