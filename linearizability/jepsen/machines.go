@@ -7,6 +7,8 @@ import (
 	"math/rand/v2"
 	"net"
 	"net/netip"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -109,6 +111,8 @@ func machineNemeses() []Nemesis {
 		row("machine-disk-stall-at-step", "F09", "the same, in the middle of a rare step", stallDisk(atRareStep)),
 		{Name: "reset-agent", Class: "F06", About: "a node loses its connection to the database, which does not notice",
 			Needs: []Capability{Virtual, Agents}, Begin: resetAgent},
+		{Name: "delete-credentials", Class: "F11", About: "deletes the keys of a running node, and later cuts its power",
+			Needs: []Capability{Virtual, Secure}, Begin: alone(deleteCredentials)},
 		// On a full disk, shardkv ends with a panic, which would end all simulated processes.
 		{Name: "machine-disk-full", Class: "F09", About: "no file of a machine can grow",
 			Needs: []Capability{Virtual, Alone}, Begin: fillMachineDisk},
@@ -172,6 +176,15 @@ func resetAgent(ctx context.Context, c *Cluster, r *base.Rand) (string, func(con
 		cut.RefuseUnixConnections(false)
 		return heal(ctx)
 	}, err
+}
+
+// deleteCredentials checks that a node writes its keys again, durably, so that it can still start.
+func deleteCredentials(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	n := oneOf(r, c.Nodes...)
+	err := os.RemoveAll(filepath.Join(n.store, "tls"))
+	pause(ctx, nil, lastingFault)
+	restart := func(ctx context.Context) error { return c.Restart(ctx, n.Index) }
+	return "deleted the credentials of " + n.Name, restart, errors.Join(err, c.losePower(n.Index))
 }
 
 const wrongClocks = "machine-clocks"

@@ -26,6 +26,8 @@ func shardNemeses() []Nemesis {
 			Begin: apart("killed the agent of", func(n *Node) error { return n.agent.end(syscall.SIGKILL) })},
 		{Name: "restart-agent", Class: "F01", About: "kills a database and restarts it at once, within its lease", Needs: agents,
 			Begin: apart("restarted the agent of", func(n *Node) error { return errors.Join(n.agent.end(syscall.SIGKILL), n.agent.start()) })},
+		{Name: "stop-agent", Class: "F01", About: "stops a database gracefully while its node lives", Needs: agents,
+			Begin: apart("stopped the agent of", func(n *Node) error { return n.agent.stop() })},
 		{Name: "pause-agent", Class: "F03", About: "pauses a database while its node runs", Needs: agents,
 			Begin: apart("paused the agent of", func(n *Node) error { return n.agent.pause(true) })},
 		{Name: "kill-node-only", Class: "F01", About: "kills a node while its database lives", Needs: agents,
