@@ -30,6 +30,21 @@ type buildFlags struct {
 func (f *buildFlags) register(c *cobra.Command) {
 	c.Flags().StringVar(&f.dir, "report", filepath.Join("out", "virtual"), "`DIR` for the reports, and for the binary")
 	c.Flags().StringSliceVar(&f.plant, "plant", nil, "build the nodes with the planted bugs `NAMES` of "+mutants.Dir)
+	c.Flags().BoolVar(&f.cover, "cover", false,
+		"collect the coverage of node/... in the folder cover of --report; a search also lists unreached log messages")
+}
+
+// replayCommand returns the command that replays a report. It repeats the flags that change the code, because they
+// also change what a seed does.
+func (f *buildFlags) replayCommand(report string) string {
+	command := "jepsen replay " + filepath.Join(report, "scenario.json")
+	if len(f.plant) > 0 {
+		command += " --plant " + strings.Join(f.plant, ",")
+	}
+	if f.cover {
+		command += " --cover"
+	}
+	return command
 }
 
 func (f *buildFlags) build(ctx context.Context) (*jepsen.Player, error) {
@@ -95,8 +110,6 @@ Run it in the source tree. The first run compiles every package again, which tak
 	fs.IntVar(&f.workers, "workers", runtime.NumCPU(), "number of seeds that run at a time")
 	fs.BoolVar(&f.twice, "twice", false, "run each seed twice, and fail if the runs differ")
 	fs.BoolVar(&f.keepGoing, "keep-going", false, "continue after a failure")
-	fs.BoolVar(&f.cover, "cover", false,
-		"collect the coverage of node/... in the folder cover of --report, and list the log messages not reached")
 	fs.BoolVarP(&f.verbose, "verbose", "v", false, "print the hash of each seed")
 	f.register(c)
 	return c
@@ -118,7 +131,7 @@ func (f *searchFlags) run(ctx context.Context, out io.Writer, files []string) er
 	search.Played = func(s jepsen.Scenario, o *jepsen.Outcome, sum *jepsen.Summary) bool {
 		if len(o.Failures) > 0 {
 			printOutcome(out, s, o, 1)
-			fmt.Fprintf(out, "  next: jepsen replay %s\n", filepath.Join(search.ReportDir(s.Seed), "scenario.json"))
+			fmt.Fprintln(out, "  next:", f.replayCommand(search.ReportDir(s.Seed)))
 		} else if f.verbose {
 			printOutcome(out, s, o, 0)
 		}
