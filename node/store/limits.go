@@ -12,6 +12,9 @@ const (
 	// HibernateAfter is the idle time after which a replica hibernates: all but a small record of it is dropped from memory. Ranges that are used every
 	// few seconds stay in memory.
 	HibernateAfter = 20 * time.Second
+	// hungSync is the duration of one sync after which the disk counts as stalled, although other syncs succeed. It is
+	// long, so that a disk which is only busy costs no lease.
+	hungSync = 5 * time.Second
 	// maxRoundTrip limits a sample of Store.RoundTrip. A longer delay is a pause or a fault, not a distance.
 	maxRoundTrip = 300 * time.Millisecond
 	// entryCacheBytes limits the cache of Raft entries read for lagging followers: about what one of them lacks after a restart. Several followers

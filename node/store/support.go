@@ -131,7 +131,10 @@ func (p *supports) signal() {
 func (p *supports) pass() (next base.Instant) {
 	p.mu.Lock()
 	now := p.s.Now()
-	p.req.Synced(base.Instant(p.disk.Load()))
+	hangs := p.s.syncHangs(now)
+	if !hangs {
+		p.req.Synced(base.Instant(p.disk.Load()))
+	}
 	p.req.Busy(now, p.s.busy())
 	ended := p.sup.Withdraw(now)
 	lost, lossAt := p.req.Lost(now)
@@ -145,7 +148,7 @@ func (p *supports) pass() (next base.Instant) {
 	probe := false
 	if len(p.sharedReplicas) > 0 {
 		due, at := p.req.Probe(now)
-		if next = min(next, at); due && !p.probing {
+		if next = min(next, at); due && !p.probing && !hangs {
 			probe, p.probing = true, true
 		}
 	}

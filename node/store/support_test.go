@@ -110,6 +110,26 @@ func TestNodeWithStalledDiskRequestsNoSupport(t *testing.T) {
 	}
 }
 
+// The probes of the disk write to the engine, so they succeed while only the file of the log hangs.
+func TestOneHungSyncIsStalledDisk(t *testing.T) {
+	s, h, _, now := supportStore(t)
+	stalledAfter := func(d time.Duration) bool {
+		for end := now.Add(d); *now < end; *now = now.Add(100 * time.Millisecond) {
+			h.Support()
+			for _, y := range h.Syncs() {
+				must(t, h.Synced(y))
+			}
+		}
+		return s.DiskStalled()
+	}
+	s.workers[0].syncer.waitingSince.Store(int64(*now))
+	slow, hung := stalledAfter(hungSync), stalledAfter(2*time.Second)
+	s.workers[0].syncer.waitingSince.Store(0)
+	if ended := stalledAfter(time.Second); slow || !hung || ended {
+		t.Errorf("stalled when slow, hung, and done: got %t %t %t, want false true false", slow, hung, ended)
+	}
+}
+
 func TestInvalidSupportFramesAreRefused(t *testing.T) {
 	s, h, sent, _ := supportStore(t)
 	h.Support()

@@ -2,6 +2,7 @@ package store
 
 import (
 	"sync"
+	"sync/atomic"
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/raftgroup"
@@ -12,6 +13,8 @@ import (
 type syncer struct {
 	s   *Store
 	box *mailbox
+
+	waitingSince atomic.Int64 // pendingSync.began of the current wait; 0 between waits
 
 	mu      sync.Mutex
 	cond    sync.Cond
@@ -68,10 +71,12 @@ func (y *syncer) run() {
 		// Each wait is reported when it ends, so that the entries of the first batch do not wait for the sync of the last.
 		for i, p := range queue {
 			if p.wait != nil {
+				y.waitingSince.Store(int64(p.began))
 				if err := p.wait(); err != nil {
 					y.s.fatal(err)
 					return
 				}
+				y.waitingSince.Store(0)
 				y.s.syncs.Record(y.s.Now().Sub(p.began))
 				y.s.supports.synced(p.began, p.probe)
 			}
@@ -88,4 +93,15 @@ func (y *syncer) run() {
 		}
 		spare = queue
 	}
+}
+
+// syncHangs reports whether a loop has waited for one sync for hungSync. Syncs of other files may succeed meanwhile,
+// but the ranges of that loop apply nothing.
+func (s *Store) syncHangs(now base.Instant) bool {
+	for _, w := range s.workers {
+		if since := base.Instant(w.syncer.waitingSince.Load()); since != 0 && now.Sub(since) >= hungSync {
+			return true
+		}
+	}
+	return false
 }
