@@ -179,8 +179,12 @@ func (r *Router) txnActive(id *kvpb.TxnID) bool {
 	x := found.(*txnExecutor)
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	return r.store.Now().Sub(x.roundBegan) < txn.Patience || x.queuesAt != 0 && x.client.Err() == nil && r.answers(x.queuesAt)
+	progresses := r.store.Now().Sub(x.roundBegan) < txn.Patience+2*r.hop() // to the leader, and its replication
+	return progresses || x.queuesAt != 0 && x.client.Err() == nil && r.answers(x.queuesAt)
 }
+
+// hop returns the time to allow for one round trip. It is twice the average, because some nodes are farther away.
+func (r *Router) hop() time.Duration { return 2 * r.store.RoundTrip() }
 
 func (r *Router) serveTxnActive(body []byte) (proto.Message, error) {
 	id := &kvpb.TxnID{}
@@ -199,7 +203,7 @@ func (r *Router) askTxnActive(id *kvpb.TxnID) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	ctx, cancel := context.WithTimeout(r.ctx, txn.AnswerTimeout)
+	ctx, cancel := context.WithTimeout(r.ctx, txn.AnswerTimeout+r.hop())
 	defer cancel()
 	active := &wrapperspb.BoolValue{}
 	err = r.stream(base.NodeID(id.Node)).call(ctx, 0, rangepb.RequestKind_REQUEST_KIND_TXN_ACTIVE, body, active)
