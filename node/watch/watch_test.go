@@ -190,9 +190,11 @@ func (w *world) open(t *testing.T, from base.Revision) (Stream, *sink) {
 		t.Fatal(err)
 	}
 	s.Create(0, watchhub.Spec{Keyspace: theKeyspace, From: from})
-	if o := to.next(t); o.Kind != watchhub.Created {
+	o := to.next(t)
+	if o.Kind != watchhub.Created {
 		t.Fatalf("got response %+v, want Created", o)
 	}
+	s.Sent(o.Bytes) // otherwise the stream seems to have stalled on this response
 	return s, to
 }
 
