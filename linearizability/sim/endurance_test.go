@@ -37,7 +37,8 @@ func TestEndurance(t *testing.T) {
 	days := *enduranceDays
 	w := newWorld(&Plan{
 		Version: PlanVersion, Seed: *enduranceSeed, Nodes: survivors + 2 + days/2, Spare: days / 2, Allocator: true,
-		Ranges: 4, Workload: []string{"txn", "cross-bank", "cross-lock", "cross-append"}, Clients: 2, Think: time.Second, LogKeep: 20, SegmentBytes: 8192,
+		Ranges: 4, Workload: []string{"txn", "cross-bank", "cross-lock", "cross-append"},
+		Clients: 2, Think: time.Second, LogKeep: 20, SegmentBytes: 8192,
 		Network: NetworkPlan{Delay: time.Millisecond, Jitter: time.Millisecond}, Disk: DiskPlan{Sync: time.Millisecond, Apply: time.Millisecond},
 	}, nil)
 	defer w.close()

@@ -135,7 +135,10 @@ func (n *node) start() {
 		p.leaseServer = newLeaseServer(p)
 		p.addShards()
 		p.gateway, p.ranges, p.membership, p.placement = newGateway(p), newRangeController(p), newMembership(p), newPlacement(p)
-		p.store.Observe(store.Observers{Replicas: []store.ReplicaObserver{p}, Applies: []store.ApplyObserver{p.leaseServer.lessor, p}})
+		p.store.Observe(store.Observers{
+			Replicas: []store.ReplicaObserver{p},
+			Applies:  []store.ApplyObserver{p.leaseServer.lessor, p},
+		})
 		p.driver, err = p.store.StartStepped(processTransport{p})
 	}
 	if err != nil {

@@ -25,7 +25,8 @@ import (
 // another range when a write there needs it, and detaches it from all ranges when it ends. The stored state changes only by commands in the logs of
 // these ranges. Each step may be repeated, and the leader of the anchor range continues a sequence that was interrupted.
 //
-// An Executor carries out the steps: Leases does so with the router, and the simulator can crash a node between two steps.
+// An Executor carries out the steps: Leases does so with the router, and the simulator can crash a node between two
+// steps.
 
 // Executor carries out the steps of a Coordinator.
 type Executor interface {

@@ -21,12 +21,13 @@ var _ nodepb.RangesServer = (*Controller)(nil)
 
 // CreateReplicas implements nodepb.RangesServer. It accepts only keyspaces in creation.
 func (c *Controller) CreateReplicas(ctx context.Context, req *nodepb.CreateReplicasRequest) (*nodepb.CreateReplicasResponse, error) {
+	drainsThisNode := func(r *metapb.NodeRecord) bool { return base.NodeID(r.NodeId) == c.cfg.Node && r.Draining }
+	draining := slices.ContainsFunc(c.nodeRecords(ctx), drainsThisNode) // first, so that no wait follows the check
 	if err := c.keyspaces.CheckCreating(ctx, req.GetKeyspace()); err != nil {
 		return nil, err
 	}
 	here := slices.DeleteFunc(initialRanges(req.Keyspace, int(req.FirstShard)), func(d *metapb.RangeDescriptor) bool { return desc.ReplicaOn(d, c.cfg.Node) == nil })
-	drainsThisNode := func(r *metapb.NodeRecord) bool { return base.NodeID(r.NodeId) == c.cfg.Node && r.Draining }
-	if slices.ContainsFunc(c.nodeRecords(ctx), drainsThisNode) {
+	if draining {
 		return &nodepb.CreateReplicasResponse{}, c.store.CreateFollowers(here...)
 	}
 	return &nodepb.CreateReplicasResponse{}, c.store.CreateReplicas(here...)

@@ -81,7 +81,7 @@ const (
 	// healthTimeout limits a health probe, whose checks run in parallel: half of a kubelet's default timeout.
 	healthTimeout = 500 * time.Millisecond
 	// requestRoundTrips extends the time-out of a request on slow links. A transaction over several ranges that must
-	// attach leases first takes about 25 round trips. statusRoundTrips extends that of a node's status, which may fill
+	// attach leases first runs its protocol twice. statusRoundTrips extends that of a node's status, which may fill
 	// several windows of its stream.
 	requestRoundTrips = 20
 	statusRoundTrips  = 8
