@@ -142,6 +142,7 @@ func (l *Loop) wake(id base.RangeID, r *hibernatedReplica) *group {
 		l.resumeFollowing(g, r)
 	}
 	l.updateDeadline(g)
+	l.reportChange(g) // at once, because this step may also destroy the replica or install a snapshot
 	return g
 }
 

@@ -28,3 +28,19 @@ func TestShardKeepsItsLeaseWhileHibernated(t *testing.T) {
 		t.Errorf("after a transfer to n%d: n%d leads, and the former leader has lease %v", to.id, w.leader(id).id, l.gates[id])
 	}
 }
+
+// The driver forgets the descriptor of a hibernated replica, and needs it again to update its list of peers.
+func TestReplicaIsReportedAsWokenBeforeItIsDestroyed(t *testing.T) {
+	w := newLeaseWorld(t, func(c *Config) { c.HibernateAfter = 3 * time.Second })
+	l := w.leader(leaseRange)
+	f := w.others(l)[0]
+	w.run(5 * time.Second)
+	removal := Message{Range: leaseRange, FromNode: l.id, ToReplica: base.ReplicaID(f.id), StaleReplica: 9}
+	eff, err := f.loop.Step(w.now, &Events{Messages: []Message{removal}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if c := eff.Changes; len(c) != 2 || !c[0].Woken || c[0].Descriptor == nil || !c[1].Destroyed {
+		t.Errorf("got changes %+v, want the replica woken and then destroyed", c)
+	}
+}
