@@ -60,6 +60,10 @@ func (c cluster) Align(ctx context.Context, d, with *metapb.RangeDescriptor) err
 		if now, err := c.Descriptor(ctx, ks, d.Start); err != nil || desc.SameNodes(now, with) {
 			return err
 		}
+		// The neighbor may have moved away from a node that is gone, where no replica would ever catch up.
+		if now, err := c.Descriptor(ctx, ks, with.Start); err != nil || !desc.SameNodes(now, with) {
+			return err
+		}
 		err := c.OnLeader(ctx, ks, d.Start, func(ctx context.Context, l router.Leader) error {
 			_, err := nodepb.NewRangesClient(l.Conn).Align(ctx, &nodepb.AlignRequest{RangeId: l.Range.RangeId, With: with})
 			return err

@@ -34,7 +34,8 @@ type Cluster interface {
 	Splits(ctx context.Context, ks base.KeyspaceID) (bool, error)
 	// AwaitGeneration returns once a node's replica has durably applied a generation of a range.
 	AwaitGeneration(ctx context.Context, node base.NodeID, id base.RangeID, generation base.Generation) error
-	// Align returns once range d has voters on the same nodes as range with, and no other replicas.
+	// Align returns once range d has voters on the same nodes as range with, and no other replicas. It also returns
+	// if range with has moved.
 	Align(ctx context.Context, d, with *metapb.RangeDescriptor) error
 }
 
