@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 
@@ -40,6 +41,8 @@ type HTTPConfig struct {
 	Live func() error
 	// HasLeader reports whether the node knows a leader for the default keyspace.
 	HasLeader func() bool
+	// RoundTrip returns the usual round trip to other nodes. It may be nil.
+	RoundTrip func() time.Duration
 	// Alarms returns the alarms that the node knows of.
 	Alarms func() []*pb.AlarmMember
 	// Keyspace returns the keyspace of clients that name none, by the port to which they connected; empty: default.

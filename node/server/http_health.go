@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
@@ -45,6 +46,14 @@ func (k *checker) readyz() []check {
 		{"non_learner", k.nonLearner},
 		{"serving", k.serving}, // Cairn's own
 	}
+}
+
+// timeout returns the limit of one probe.
+func (k *checker) timeout() time.Duration {
+	if k.cfg.RoundTrip == nil {
+		return healthTimeout
+	}
+	return healthTimeout + healthRoundTrips*k.cfg.RoundTrip()
 }
 
 // live checks that the store of this process can be read, and that none of its loops is stuck.
@@ -109,7 +118,7 @@ func (k *checker) install(handle func(string, http.HandlerFunc), path string, ch
 
 // answer runs checks concurrently. It lists their results if one failed, or if the probe asks for that.
 func (k *checker) answer(w http.ResponseWriter, r *http.Request, path string, checks []check) {
-	ctx, cancel := context.WithTimeout(r.Context(), healthTimeout)
+	ctx, cancel := context.WithTimeout(r.Context(), k.timeout())
 	defer cancel()
 	errs := make([]error, len(checks))
 	var running sync.WaitGroup
@@ -179,7 +188,7 @@ func (k *checker) verdict(ctx context.Context, excluded []string, serializable b
 			return verdict{"false", "ALARM " + a.Alarm.String()}
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, healthTimeout)
+	ctx, cancel := context.WithTimeout(ctx, k.timeout())
 	defer cancel()
 	run := k.read
 	if serializable {

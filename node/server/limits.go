@@ -79,7 +79,9 @@ const (
 	// minute after the last request.
 	inUseRate = 0.5
 	// healthTimeout limits a health probe, whose checks run in parallel: half of a kubelet's default timeout.
-	healthTimeout = 500 * time.Millisecond
+	// healthRoundTrips extends it on slow links: the read may be sent to a former leader, and wait for the next one.
+	healthTimeout    = 500 * time.Millisecond
+	healthRoundTrips = 4
 	// requestRoundTrips extends the time-out of a request on slow links. A transaction over several ranges that must
 	// attach leases first runs its protocol twice. statusRoundTrips extends that of a node's status, which may fill
 	// several windows of its stream.

@@ -197,6 +197,7 @@ func (s *Server) AlsoServeHTTP(live func() error, metrics http.Handler) (h *HTTP
 			Address:   func() string { return s.services.Identity().Address },
 			Member:    func() bool { return s.services.Identity().ClusterID != 0 },
 			HasLeader: func() bool { return s.services.hasLeader(base.KeyspaceDefault, nil) },
+			RoundTrip: func() time.Duration { return s.services.roundTrips(1) },
 			Alarms: func() []*pb.AlarmMember {
 				if n := s.services.node(); n != nil {
 					return n.Maintenance.Raised()
