@@ -70,8 +70,8 @@ func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*faultpb.SetFaultsReq
 		req, what := draw(r)
 		heal := func(ctx context.Context) (err error) {
 			for _, i := range chosen {
-				if e := c.SetFaults(ctx, i, &faultpb.SetFaultsRequest{}); e != nil {
-					// The node has stopped, as expected, or does not respond. A new process starts without faults.
+				if e := c.SetFaults(ctx, i, &faultpb.SetFaultsRequest{}); e != nil || endsNode(req.GetDisk()) {
+					// The node has stopped, is about to, or does not respond. A new process starts without faults.
 					err = errors.Join(err, c.Kill(i), c.Restart(ctx, i))
 				}
 			}
@@ -91,8 +91,7 @@ func (c *Cluster) SetFaults(ctx context.Context, i int, req *faultpb.SetFaultsRe
 	if req.Clock != nil {
 		c.clockFaults.Store(true)
 	}
-	d := req.GetDisk()
-	c.Nodes[i].expectExit(d.GetFailReads() || d.GetFailWrites() || d.GetFailSyncs() || d.GetFull())
+	c.Nodes[i].expectExit(endsNode(req.GetDisk()))
 	ctx, cancel := c.withTimeout(ctx, statusTimeout)
 	defer cancel()
 	conn, err := membership.DialerWith(c.transport())(c.Nodes[i].ClientAddr)
@@ -102,4 +101,9 @@ func (c *Cluster) SetFaults(ctx context.Context, i int, req *faultpb.SetFaultsRe
 	defer func() { _ = conn.Close() }()
 	_, err = faultpb.NewFaultsClient(conn).SetFaults(ctx, req)
 	return err
+}
+
+// endsNode reports whether a node must exit when it meets the faults of a disk.
+func endsNode(d *faultpb.Disk) bool {
+	return d.GetFailReads() || d.GetFailWrites() || d.GetFailSyncs() || d.GetFull()
 }

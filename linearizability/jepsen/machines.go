@@ -247,9 +247,11 @@ func breakLate(fromNodes bool) beginFunc {
 func fillMachineDisk(_ context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	i := c.randomNode(r)
 	c.Nodes[i].expectExit(true)
+	c.Nodes[i].diskFull.Store(true)
 	c.machines[i].FillDisk(true)
 	return "filled the disk of " + c.Nodes[i].Name, func(ctx context.Context) error {
 		c.machines[i].FillDisk(false)
+		c.Nodes[i].diskFull.Store(false)
 		return errors.Join(c.Kill(i), c.Restart(ctx, i))
 	}, nil
 }

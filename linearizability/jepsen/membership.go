@@ -115,7 +115,7 @@ func (n *Node) stop() error {
 // waitReplicated waits until each range has the initial number of voters, all of them on nodes that are still members.
 func (c *Cluster) waitReplicated(ctx context.Context) error {
 	want := min(len(c.Nodes), 3)
-	for {
+	return eventually(ctx, func(ctx context.Context) error {
 		var errs []error
 		for i := range c.Nodes { // some nodes may be down or have old information
 			st, err := c.status(ctx, i)
@@ -133,10 +133,8 @@ func (c *Cluster) waitReplicated(ctx context.Context) error {
 			}
 			errs = append(errs, err)
 		}
-		if !pause(ctx, nil, pollInterval) {
-			return errors.Join(errs...)
-		}
-	}
+		return errors.Join(errs...)
+	})
 }
 
 func (c *Cluster) allVotersOnMembers(ctx context.Context, st *clusterpb.StatusResponse) error {

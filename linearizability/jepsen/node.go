@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
@@ -33,6 +34,8 @@ type Node struct {
 	endpoint string   // of the database; empty without one
 	agent    *Node    // the database's process, if it has its own
 	machine  *machine // nil without PostgreSQL
+
+	diskFull atomic.Bool // any process that is started may exit
 
 	mu            sync.Mutex
 	cmd           *exec.Cmd
@@ -94,7 +97,7 @@ func (n *Node) start() error {
 		return fmt.Errorf("%s: %w", n.Name, err)
 	}
 	done := make(chan struct{})
-	n.cmd, n.done, n.exitRequested, n.exitExpected, n.paused = cmd, done, false, false, false
+	n.cmd, n.done, n.exitRequested, n.exitExpected, n.paused = cmd, done, false, n.diskFull.Load(), false
 	go n.wait(cmd, done)
 	return nil
 }
