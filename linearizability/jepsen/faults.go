@@ -6,6 +6,9 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	"github.com/cairndb/cairn/api/faultpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/membership"
@@ -78,7 +81,9 @@ func nodeFaults(choose chooseNodes, draw func(*base.Rand) (*faultpb.SetFaultsReq
 			return err
 		}
 		for _, i := range chosen {
-			if e := c.SetFaults(ctx, i, req); c.onlyNemesis() { // another nemesis may have stopped the node
+			// Another nemesis may have stopped the node, and a disk fault may stop it before it has responded.
+			e := c.SetFaults(ctx, i, req)
+			if stopped := endsNode(req.GetDisk()) && status.Code(e) == codes.Unavailable; c.onlyNemesis() && !stopped {
 				err = errors.Join(err, e)
 			}
 		}
