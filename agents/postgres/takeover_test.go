@@ -143,6 +143,17 @@ func TestNoHandOverToStandbyThatCannotLead(t *testing.T) {
 	standbys[0].exec("insert into t values ('b')")
 }
 
+// The range of a shard hibernates 20 s after its last change, however busy the database is.
+func TestObstacleOutlastsHibernation(t *testing.T) {
+	c := startCluster(t, nil)
+	standby := c.others(c.primary())[:1]
+	appendLine(standby, confFile, "ssl = on")
+	transfer := "shard transfer pg/0 --dry-run --to " + standby[0].name
+	c.awaitRefusal(transfer, "server.crt")
+	<-time.After(35 * time.Second) // including the time for which a report lasts; asking would wake the range
+	c.awaitRefusal(transfer, "server.crt")
+}
+
 func TestRepairedFilesEndAnOutage(t *testing.T) {
 	c := startCluster(t, nil)
 	p := c.primary()

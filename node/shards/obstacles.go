@@ -54,8 +54,11 @@ func (s *Shards) Obstacles(d *metapb.RangeDescriptor) map[base.ReplicaID]string 
 
 // Obstacle returns why a node's copy of a shard that this node leads must not take over now, or "".
 func (s *Shards) Obstacle(id base.RangeID, to base.NodeID) string {
-	st, _ := s.store.State(id)
-	return s.Obstacles(st.Descriptor)[base.ReplicaID(desc.ReplicaOn(st.Descriptor, to).GetReplicaId())]
+	view := s.store.View(id)
+	if view == nil {
+		return ""
+	}
+	return s.Obstacles(view.Descriptor)[base.ReplicaID(desc.ReplicaOn(view.Descriptor, to).GetReplicaId())]
 }
 
 // ReportObstacles implements nodepb.ShardsServer.
@@ -130,12 +133,13 @@ func (s *Shards) collectObstacles() map[base.NodeID][]*nodepb.Obstacle {
 	byNode := map[base.NodeID][]*nodepb.Obstacle{}
 	for c := range copies {
 		st, ok := s.store.State(c.id)
-		if !ok {
+		view := s.store.View(c.id)
+		if !ok || view == nil {
 			continue
 		}
 		o := &nodepb.Obstacle{RangeId: uint64(c.id), ReplicaId: uint64(st.Replica)}
 		o.Reason = s.latestStatus(c.id).Obstacle
-		for _, r := range st.Descriptor.GetReplicas() {
+		for _, r := range view.Descriptor.Replicas {
 			if node := base.NodeID(r.NodeId); node != s.cfg.Node {
 				byNode[node] = append(byNode[node], o)
 			}
