@@ -46,6 +46,10 @@ type Node struct {
 	Overloaded string
 	// OverloadLasts reports that waiting has not helped. The node then takes the replicas of a leaving node that no other can take, one at a time.
 	OverloadLasts bool
+	// Unsteady reports that the node has lost its leaders recently. It gets one only if the present leader must go.
+	Unsteady bool `json:",omitzero"`
+	// Distances has the round trips to other nodes. Those that are missing count as near. The Snapshot keeps the map.
+	Distances map[base.NodeID]time.Duration `json:",omitzero"`
 	// Weight is the node's share of replicas and bytes, relative to other nodes. 0 means 1. LeadWeight is its share of leaders and
 	// of their load. 0 means Weight. The first depends on the disk, the second on the CPU.
 	Weight, LeadWeight float64
@@ -120,7 +124,7 @@ type Placement struct {
 	// AtLeast is the number of voters that suffices if there are too few nodes for Replicas. 0 means Replicas.
 	AtLeast     int
 	Constraints []Constraint
-	Leaders     []Constraint // preferences: the first that a voter meets counts
+	Leaders     []Constraint // preferences: the first that a voter meets counts; without any, distance does
 	// FailedAfter is how long a node is suspect before its replicas of this keyspace are replaced.
 	FailedAfter time.Duration
 }
@@ -135,6 +139,8 @@ type Policy struct {
 	Moves        int     // concurrent moves of this scheduler
 	Imbalance    float64 // allowed deviation from the fair share before anything is moved for balance: 0.05
 	NoBalance    bool
+	// ScatterWidth is the number of nodes with which a node should share ranges at most (goal_scatter.go). 0: any.
+	ScatterWidth int `json:",omitzero"`
 	// FailedShare is the share of nodes that may be suspect or failed at once. Above it nothing is replaced, and above half of it
 	// replacements are slow. Within one value of the locality tier FailedTier, both limits only slow replacements (guard.go): a zone that
 	// disappears as a whole usually means a network fault. A tier that no node has turns this off.

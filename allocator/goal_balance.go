@@ -268,9 +268,12 @@ func (p *pass) bestTarget(t *destinations, from slot, v *view) (slot, float64) {
 				continue
 			}
 			a, b := &s.nodes[from], &s.nodes[at]
+			if !t.leading && p.limitsScatter() && max(p.deviation(a), p.deviation(b)) <= 1 {
+				continue // it would undo the work of narrowScatter
+			}
 			delta, need := p.moveDelta(a, b, v)
 			if t.leading {
-				if !p.mayLead(at) || v.r.rank(b.class) > v.r.rank(a.class) {
+				if !p.mayTakeLeader(v, from, at) || mayBeDistant(a, b) {
 					continue
 				}
 				delta += p.targetLoad.deltaAddLeader(b, v.e.load) + p.targetLoad.deltaRemoveLeader(a, v.e.load)

@@ -169,10 +169,10 @@ func (p *pass) pickLeaderToMove(from slot, v *view, visits *int) *proposal {
 func (p *pass) bestNewLeader(from slot, v *view) (best slot, fit float64) {
 	s := p.s
 	best = none
-	rank, enough, room := v.r.rank(s.nodes[from].class), -p.targetLoad.minGain(dimLeaders, 1, float64(v.e.load)), false
+	enough, room := -p.targetLoad.minGain(dimLeaders, 1, float64(v.e.load)), false
 	for _, to := range v.voters.slice() {
 		a, b := &s.nodes[from], &s.nodes[to]
-		if to == from || !p.mayLead(to) || v.r.rank(b.class) > rank || p.targetLoad.deltaAddLeader(b, v.e.load)+p.targetLoad.deltaRemoveLeader(a, v.e.load) >= enough {
+		if to == from || !p.mayTakeLeader(v, from, to) || p.targetLoad.deltaAddLeader(b, v.e.load)+p.targetLoad.deltaRemoveLeader(a, v.e.load) >= enough {
 			continue
 		}
 		if v.e.keyspace.Managed() && !p.worthHandOver(a, b, v.e.load) {

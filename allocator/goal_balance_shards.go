@@ -50,7 +50,7 @@ func (p *pass) balanceShardLeaders() bool {
 				continue
 			}
 			for _, to := range v.voters.slice() {
-				if b := &s.nodes[to]; p.mayLead(to) && v.r.rank(b.class) <= v.r.rank(a.class) && evensShards(a, b) && p.loadGain(a, b, v.e.load) >= -p.minLoadGain(v.e.load) {
+				if b := &s.nodes[to]; p.mayTakeLeader(&v, from, to) && evensShards(a, b) && p.loadGain(a, b, v.e.load) >= -p.minLoadGain(v.e.load) {
 					p.accept(&v, &proposal{goal: GoalLeader, leader: to, reason: fmt.Sprintf("shards: %s leads %d, %s %d", a.ID, a.shardsLed, b.ID, b.shardsLed)})
 					return true
 				}

@@ -27,7 +27,7 @@ func wantsSplit(s *Snapshot, v *view) bool {
 func planSplit(p *pass, v *view) (*proposal, reason) {
 	from := v.e.leader
 	to := p.bestLeader(v, v.caughtUp, set{}, from)
-	if to == none || v.r.rank(p.s.nodes[to].class) > v.r.rank(p.s.nodes[from].class) {
+	if to == none || !p.mayTakeLeader(v, from, to) {
 		return nil, reasonHot
 	}
 	a, b := &p.s.nodes[from], &p.s.nodes[to]

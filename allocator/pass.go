@@ -84,6 +84,7 @@ func Decide(s *Snapshot, seed uint64, limit int) ([]Decision, []Withheld) {
 	}
 	if !s.nodesDirty() {
 		p.balanceLeaders()
+		p.narrowScatter()
 	}
 	for _, at := range slices.Backward(p.tried) {
 		s.end(at)

@@ -268,7 +268,8 @@ func (s *Snapshot) SetNode(n Node) {
 		s.markNodeDirty(at)
 		s.version++
 	}
-	if moved || before.Weight != n.Weight || before.LeadWeight != n.LeadWeight || !inBalancePool && held.inBalancePool() {
+	if moved || before.Weight != n.Weight || before.LeadWeight != n.LeadWeight || !inBalancePool && held.inBalancePool() ||
+		before.ranksDiffer(&n) {
 		s.retryExhausted() // a node became available that was not before
 	}
 }
@@ -276,7 +277,12 @@ func (s *Snapshot) SetNode(n Node) {
 // differs reports whether a goal may decide differently because of the change. refresh covers the remaining fields.
 func (n *Node) differs(now *Node) bool {
 	return n.State != now.State || n.Cordoned != now.Cordoned || n.Draining != now.Draining || (n.Slow == "") != (now.Slow == "") ||
-		n.Weight != now.Weight || n.LeadWeight != now.LeadWeight
+		n.Weight != now.Weight || n.LeadWeight != now.LeadWeight || n.ranksDiffer(now)
+}
+
+// ranksDiffer reports whether the change may make the node a better or a worse place for leaders.
+func (n *Node) ranksDiffer(now *Node) bool {
+	return n.Unsteady != now.Unsteady || !maps.Equal(n.Distances, now.Distances)
 }
 
 // class returns the class of such nodes, and makes the rules of all placements ready for it.
