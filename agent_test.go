@@ -79,7 +79,7 @@ func TestBadAgent(t *testing.T) {
 		{nil, "no answer within 1s"},
 		{func(r *agentpb.AttachResponse) { r.Version = 2 }, "protocol version 2"},
 		{func(r *agentpb.AttachResponse) { r.Now = 1 }, "time namespace"},
-		{func(*agentpb.AttachResponse) {}, "no answer within 1s"},
+		{func(*agentpb.AttachResponse) {}, "no answer within"},
 	} {
 		if step.answer != nil {
 			a.answers <- step.answer

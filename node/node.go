@@ -253,6 +253,7 @@ func (n *Node) newMember() (*member, error) {
 	m.transport, err = transport.NewGRPC(transport.GRPCConfig{
 		ClusterID: id.ClusterId, Node: self, Incarnation: n.disk.Incarnation(), Address: n.cfg.Advertise, Lineage: n.disk.Lineage(),
 		Witness: membership.NewWitness(n.disk, n.registry, outdated, log), Resolver: n.registry, Credentials: n.creds.ToMembers(), Logger: log,
+		OnRefused: func(peer base.NodeID) { m.store.OnRefused(peer) },
 	})
 	if err != nil {
 		return nil, err
@@ -325,7 +326,7 @@ func (n *Node) startMember(m *member) error {
 	m.store.Observe(store.Observers{
 		Replicas: []store.ReplicaObserver{m.router, m.members, m.leases, m.shards, m.ranges, m.placement, m.ops, n.http, observer},
 		Applies:  []store.ApplyObserver{m.members, m.authority, m.leases, m.shards, m.ranges, m.placement, m.ops},
-		Events:   m.watches, Gossip: m.members, Hibernated: m.router,
+		Events:   m.watches, Gossip: m.members, Hibernated: m.router, Support: m.router,
 	})
 	n.registry.OnChange(m.placement.OnNodesChanged)
 	m.shards.Observe(m.ranges)

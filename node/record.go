@@ -9,6 +9,7 @@ import (
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/events"
+	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -36,6 +37,9 @@ func (o *eventObserver) OnReplicaChanged(c raftgroup.StateChange) {
 	switch term, led := o.leading[c.Range]; {
 	case c.Role == raftgroup.Leader && c.Term != term:
 		o.leading[c.Range], e.Message = c.Term, fmt.Sprintf("became the leader in term %d", c.Term)
+		if c.Failover.Node != 0 {
+			e.Message, e.PeerNodeId = e.Message+": "+store.FailoverEvidence(c.Failover), uint64(c.Failover.Node)
+		}
 	case c.Role != raftgroup.Leader && led:
 		delete(o.leading, c.Range)
 		e.Message, e.PeerNodeId = fmt.Sprintf("stopped leading after term %d", term), uint64(c.LeaderNode)

@@ -207,6 +207,7 @@ func (n *Node) reading() *server.Reading {
 	leases := m.leases.Counts()
 	out.ClientLeases, out.LeasesExpired, out.LeasesKept = leases.Leases, leases.Expired, leases.Kept
 	out.Answered, out.Missed = m.members.Beats()
+	_, out.Failovers = m.store.Failovers(0)
 	health, by, age := m.members.Health()
 	out.Reported, out.ReportAge = by != 0, age
 	for _, h := range health {

@@ -30,14 +30,14 @@ func (l *Loop) campaignOrQueue(g *group) {
 		g.campaigning, g.campaignedAt = true, l.now
 	}
 	g.failedElections++
-	patience := l.cfg.campaignRetry(1)
+	wait := l.campaignRetry(g, 1)
 	if len(l.campaignQueue) > 0 {
-		patience = max(patience, min(electionTrips*l.voteTrip, l.cfg.electionTimeout()))
+		wait = max(wait, min(electionTrips*l.voteTrip, l.cfg.electionTimeout()))
 	}
-	retry := max(l.cfg.campaignRetry(g.failedElections), patience)
+	retry := max(l.campaignRetry(g, g.failedElections), wait)
 	g.campaignRetryAt = l.now.Add(retry + time.Duration(l.rand.Int63n(int64(retry))))
 	// A candidate without an answer frees its slot before it may retry.
-	g.electionAt = min(g.campaignRetryAt, l.now.Add(patience))
+	g.electionAt = min(g.campaignRetryAt, l.now.Add(wait))
 	l.updateDeadline(g)
 }
 
@@ -69,4 +69,17 @@ func (l *Loop) admitCandidates() {
 		}
 	}
 	l.campaignQueue = base.Without(l.campaignQueue, n)
+}
+
+// takeoverStep is the head start of each possible successor of a lost leader over the next one in the takeover order.
+// Half a round trip is for the request, and half for the difference between the times at which they lose the leader.
+func (l *Loop) takeoverStep(g *group) time.Duration { return l.cfg.SupportDuration/4 + l.roundTrip(g) }
+
+// campaignRetry returns the minimum pause before a candidate campaigns again after its n-th failed election. It covers
+// the round trips of the pre-vote, the vote, and the new leader's first message.
+func (l *Loop) campaignRetry(g *group, tries int) time.Duration {
+	if l.cfg.Supports == nil || l.cfg.SupportDuration == 0 {
+		return l.cfg.electionTimeout()
+	}
+	return min(l.cfg.SupportDuration/2<<min(tries-1, 8), 2*l.cfg.electionTimeout()) + 3*l.roundTrip(g)
 }

@@ -69,17 +69,6 @@ func (c *Config) Validate() error {
 	return errors.Join(errs...)
 }
 
-// takeoverStep is the head start of each possible successor of a lost leader over the next one in the takeover order.
-func (c *Config) takeoverStep() time.Duration { return c.SupportDuration / 4 }
-
-// campaignRetry returns the minimum pause before a candidate campaigns again after its n-th failed election.
-func (c *Config) campaignRetry(tries int) time.Duration {
-	if c.Supports == nil || c.SupportDuration == 0 {
-		return c.electionTimeout()
-	}
-	return min(c.SupportDuration/2<<min(tries-1, 8), 2*c.electionTimeout())
-}
-
 // electionTimeout returns the minimum time without a leader after which a replica campaigns.
 func (c *Config) electionTimeout() time.Duration {
 	return time.Duration(c.ElectionTicks) * c.TickInterval

@@ -186,6 +186,8 @@ type Effects struct {
 	Wake         base.Instant
 	// Leaders is the number of leaders in the loop. Awake is the number of those that are not quiescent.
 	Leaders, Awake int
+	// LeaseReturned reports that a leader which has refused proposals for lack of support accepts them again.
+	LeaseReturned bool
 }
 
 // LeaseChange publishes a leader's lease to readers, or revokes it if Lease is nil.
@@ -272,6 +274,8 @@ type StateChange struct {
 	Destroyed  bool
 	Woken      bool   // the replica woke from hibernation; its state is otherwise unchanged
 	Reason     string // for the event log
+	// Failover is set once, if this replica has given up on the previous leader, and has voted for Leader.
+	Failover Failover
 }
 
 // Role is the Raft role of a replica.

@@ -1,7 +1,6 @@
 package raftgroup
 
 import (
-	"maps"
 	"slices"
 	"time"
 
@@ -22,65 +21,31 @@ type Promised struct {
 	Incarnation base.Incarnation // of the supported node
 	Token       support.Token    // of this node's support
 	Live        bool             // false if the support was withdrawn, or ended because the supported node restarted
+
+	// Unless Live is set: see support.Ended.
+	Cause       support.Cause
+	SilentSince base.Instant
 }
 
 // fortification is a follower's promise to its leader: it neither votes for another replica nor campaigns while its
-// node supports the leader's node.
+// node supports the leader's node, nor while it waits for that node's return (patience.go).
 type fortification struct {
 	live    bool
 	term    uint64
 	node    base.NodeID
 	replica base.ReplicaID
+	lapse   lapse
 }
 
 // deferredVoteTTL is how long a withheld vote request is kept. A candidate waits at least that long.
 const deferredVoteTTL = time.Second
 
-// onPromised handles a change of this node's support for another node. When it ends, the replicas that follow a leader
-// on that node elect another one. If there are many, their elections are staggered by range ID, so system ranges come
-// first.
-func (l *Loop) onPromised(p *Promised) {
-	if p.Live {
-		l.promises[p.Node] = *p
-		return
-	}
-	if known, ok := l.promises[p.Node]; !ok || known.Token != p.Token {
-		return
-	}
-	l.promises[p.Node] = *p
-	var followers []*group
-	var hibernated []base.RangeID
-	for _, id := range slices.Sorted(maps.Keys(l.hibernated)) {
-		if r := l.hibernated[id]; !r.leading && r.fortification.node == p.Node {
-			hibernated = append(hibernated, id)
-		}
-	}
-	for _, id := range slices.Sorted(maps.Keys(l.groups)) {
-		g := l.groups[id]
-		follows := g.lead != 0 && g.nodeOf(g.lead) == p.Node || g.fortification.live && g.fortification.node == p.Node
-		if g.role != raft.StateLeader && follows {
-			followers = append(followers, g)
-		}
-	}
-	// The second replica in the takeover order waits until the first could campaign in all ranges.
-	step := l.cfg.takeoverStep() + 2*min(time.Duration(len(followers)+len(hibernated))*takeoverSpacing, takeoverWindow)
-	for i, g := range followers {
-		l.defortify(g, true)
-		l.scheduleTakeover(g, min(time.Duration(i)*takeoverSpacing, takeoverWindow), step)
-	}
-	for _, id := range hibernated {
-		l.hibernated[id].fortification.live = false
-		l.leaderless = append(l.leaderless, leaderlessReplica{id, func(g *group) {
-			l.defortify(g, true)
-			l.scheduleTakeover(g, 0, step)
-		}})
-	}
-}
-
 // leaderlessReplica is a hibernated follower that must wake because its leader is lost.
 type leaderlessReplica struct {
-	id       base.RangeID
-	takeOver func(*group)
+	id      base.RangeID
+	term    uint64
+	why     Failover
+	backlog time.Duration
 }
 
 // wakesPerStep limits how many replicas wake in one step. This many keep the step below about ten milliseconds.
@@ -91,8 +56,8 @@ const wakesPerStep = 200
 func (l *Loop) wakeHibernated() {
 	n := min(len(l.leaderless), wakesPerStep)
 	for _, w := range l.leaderless[:n] {
-		if g := l.group(w.id); g != nil && !g.leading && !g.fortification.live && l.supportWithdrawn(g) {
-			w.takeOver(g)
+		if g := l.group(w.id); g != nil && !g.leading && !g.fortification.live && g.term == w.term {
+			l.replaceLeader(g, w.why, 0, w.backlog)
 		}
 	}
 	l.leaderless = base.Without(l.leaderless, n)
@@ -116,24 +81,35 @@ const (
 func (l *Loop) onFortifyRequest(g *group, m *Message) {
 	p := l.promises[m.FromNode]
 	if !p.Live || p.Incarnation != m.Fortify.Incarnation || g.term != m.Fortify.Term || g.lead != m.FromReplica ||
-		g.role != raft.StateFollower || g.idNotDurable {
+		g.role != raft.StateFollower || g.idNotDurable || g.termChanged() {
 		return
 	}
-	g.fortification = fortification{true, g.term, m.FromNode, m.FromReplica}
-	g.deferredVote = nil
+	l.bind(g, m.FromNode, m.FromReplica)
+	g.fortification.lapse.end(l.now)
+	l.emitFortifyMessage(g, m.FromReplica, m.FromNode, FortifyMessage{Kind: FortifyGrant, Term: g.term, Token: p.Token})
+}
+
+// bind makes a follower withhold its votes for the sake of the leader of its term.
+func (l *Loop) bind(g *group, node base.NodeID, leader base.ReplicaID) {
+	if f := &g.fortification; !f.live || f.term != g.term {
+		*f = fortification{live: true, term: g.term, node: node, replica: leader}
+	}
+	g.deferredVote, g.failover = nil, Failover{}
 	l.endCandidacy(g)
 	g.electionAt = base.Never
 	l.scheduleHibernation(g)
 	l.updateDeadline(g)
-	l.emitFortifyMessage(g, m.FromReplica, m.FromNode, FortifyMessage{Kind: FortifyGrant, Term: g.term, Token: p.Token})
 }
 
 // onFortifyRelease handles a leader's message that it no longer leads. It is sent when the leader steps down, and in response
 // to FortifyQuery.
 func (l *Loop) onFortifyRelease(g *group, m *Message) {
 	if g.fortification.live && g.fortification.node == m.FromNode && g.fortification.term <= m.Fortify.Term {
-		l.defortify(g, true)
-		l.scheduleTakeover(g, 0, l.cfg.takeoverStep())
+		var why Failover
+		if g.term == m.Fortify.Term && !g.termChanged() { // otherwise the replica has voted for a successor already
+			why = Failover{Node: m.FromNode, Cause: support.Released}
+		}
+		l.replaceLeader(g, why, 0, 0)
 	}
 }
 
@@ -191,6 +167,7 @@ func (l *Loop) withholdsVote(g *group, m *Message) bool {
 		return true
 	}
 	if requestedByLeader(m.Raft) {
+		g.failover = Failover{}
 		return false
 	}
 	if l.maybePromised(g) {
@@ -250,15 +227,19 @@ func (l *Loop) onFortifyGrant(g *group, m *Message) {
 	}
 }
 
-// scheduleTakeover sets the time at which a replica campaigns after the loss of its leader. Replicas campaign in a
-// fixed order to avoid split votes. The first in the order depends on the range ID, which spreads the leaders of a
-// failed node. If a replica's log is outdated, a voter that rejects it campaigns in its place (campaignInstead).
-func (l *Loop) scheduleTakeover(g *group, wait, step time.Duration) {
+// replaceLeader frees a follower from its lost leader, and sets the time at which it campaigns. Replicas campaign in a
+// fixed order to avoid split votes, each with a head start in which its request reaches the next one. The first in the
+// order depends on the range ID, which spreads the leaders of a failed node. If a replica's log is outdated, a voter
+// that rejects it campaigns in its place (campaignInstead).
+func (l *Loop) replaceLeader(g *group, why Failover, wait, backlog time.Duration) {
+	g.failover = why
+	l.defortify(g, true)
 	if !g.voter() || g.role == raft.StateLeader {
 		l.restartElection(g)
 		return
 	}
 	g.failedElections = 0
+	step := l.takeoverStep(g) + backlog
 	g.electionAt = l.now.Add(wait + time.Duration(g.takeoverOrder())*step)
 	l.updateDeadline(g)
 }

@@ -35,6 +35,7 @@ type group struct {
 
 	lease           lease         // of a leader
 	fortification   fortification // of a follower
+	failover        Failover      // why it gave up on its leader, until it knows the next one
 	deferredVote    *raftpb.Message
 	deferredVoteAt  base.Instant // when deferredVote, a vote request, arrived
 	noPriorPromises bool         // the replica was created by this process, so no earlier one made promises for it
@@ -129,12 +130,16 @@ func (l *Loop) newGroup(id base.RangeID, replica base.ReplicaID, ld *Loaded) *gr
 	g.rawNode, err = raft.NewRawNode(cfg)
 	invariants.Check(err == nil, "%s: invalid raft configuration: %v", id, err)
 	l.restartElection(g)
-	if step := int64(l.cfg.takeoverStep()); l.cfg.Supports != nil && step > 0 && g.voter() {
+	if step := int64(l.takeoverStep(g)); l.cfg.Supports != nil && step > 0 && g.voter() {
 		// Wait only for the replicas earlier in the takeover order, and for promises that may be in force.
 		g.electionAt = l.now.Add(time.Duration(int64(g.takeoverOrder())*step + l.rand.Int63n(step)))
 	}
 	return g
 }
+
+// termChanged reports whether a message of this step has raised the term, which g.term shows only afterwards. The
+// replica may have voted in the new term.
+func (g *group) termChanged() bool { return g.rawNode.BasicStatus().GetTerm() != g.term }
 
 // voter reports whether this replica is a voter in the applied configuration.
 func (g *group) voter() bool {
@@ -385,6 +390,13 @@ func (l *Loop) reportChange(g *group) {
 	}
 	g.reported = now
 	now.Woken, g.woken = g.woken, false
+	if g.lead != 0 && g.term > g.fortification.term {
+		// A replica that has not voted may have been the one that was cut off.
+		if g.log.hard.GetVote() == uint64(g.lead) && now.LeaderNode != g.failover.Node {
+			now.Failover = g.failover
+		}
+		g.failover = Failover{}
+	}
 	now.Reason = g.logger.take()
 	l.eff.Changes = append(l.eff.Changes, now)
 }

@@ -26,6 +26,7 @@ import (
 
 // hibernatedReplica is the in-memory state of a hibernated replica.
 type hibernatedReplica struct {
+	keyspace        base.KeyspaceID
 	replica         base.ReplicaID
 	term            uint64
 	lead            base.ReplicaID
@@ -93,6 +94,7 @@ func (l *Loop) hibernate(g *group) {
 	r := &hibernatedReplica{
 		replica: g.replica, term: g.term, lead: g.lead, leading: g.leading, noPriorPromises: g.noPriorPromises, fortification: g.fortification,
 		vote: g.log.hard.GetVote(), last: g.log.last, truncated: g.log.truncated, terms: g.log.terms.clip(),
+		keyspace: g.keyspace(),
 	}
 	for _, id := range slices.Sorted(maps.Keys(g.lease.fortifications)) {
 		r.fortifications = append(r.fortifications, replicaFortification{id, g.lease.fortifications[id]})

@@ -3,6 +3,7 @@ package raftgroup
 import (
 	"maps"
 	"slices"
+	"time"
 
 	"go.etcd.io/raft/v3"
 
@@ -49,6 +50,11 @@ type lease struct {
 	relinquishedAt  base.Instant                     // when the lease was relinquished
 	view            *LeaseView
 	publishedCommit uint64 // the last commit index that was published to readers
+
+	// See patience.go.
+	lapse        lapse
+	lastRaftTick base.Instant
+	unanswered   time.Duration // of the ticks that were hidden from Raft since a quorum last responded
 }
 
 // startLease initializes the lease of a new leader.
@@ -158,8 +164,10 @@ func (l *Loop) publishLeaseView(g *group) {
 	if g.role != raft.StateLeader || l.cfg.Supports == nil {
 		return
 	}
-	if !g.lease.everValid || g.lease.view == nil || g.lease.stale {
-		g.lease.everValid = l.leaseUntil(g) > l.now || g.lease.everValid
+	if (!g.lease.everValid || g.lease.lapse.active || g.lease.view == nil || g.lease.stale) && l.leaseUntil(g) > l.now {
+		g.lease.everValid = true
+		l.eff.LeaseReturned = l.eff.LeaseReturned || g.lease.lapse.active
+		g.lease.lapse.end(l.now)
 	}
 	if g.lease.relinquished || !g.lease.published && !g.ownTermApplied() {
 		return
@@ -193,7 +201,7 @@ func (l *Loop) relinquishLease(g *group) {
 	g.lease.relinquished, g.lease.relinquishedAt = true, l.now
 }
 
-// checkLease makes a leader step down if it lost the support of a quorum, or if its leadership transfer failed.
+// checkLease makes a leader step down if it has lacked the support of a quorum for too long, or if its transfer failed.
 // Without a lease, nothing prevents the election of another replica, and a node that is unreachable or has a stalled
 // disk should not lead.
 func (l *Loop) checkLease(g *group) (steppedDown bool) {
@@ -209,14 +217,15 @@ func (l *Loop) checkLease(g *group) (steppedDown bool) {
 	}
 	switch until := l.leaseUntil(g); {
 	case g.lease.relinquished:
-		if l.now.Sub(g.lease.relinquishedAt) >= l.cfg.electionTimeout() {
+		if l.now.Sub(g.lease.relinquishedAt) >= l.cfg.electionTimeout()+3*l.roundTrip(g) {
 			return l.stepDown(g, "leadership transfer timed out")
 		}
 	case until > l.now:
 		g.lease.everValid = true
 	case g.lease.everValid:
-		return l.stepDown(g, "lost the support of a quorum")
-	case l.now.Sub(g.lease.since) >= 2*l.cfg.electionTimeout() && (l.everSupported(g) || !l.requestsSupport(g)):
+		return !l.awaitsSupport(g) && l.stepDown(g, "lost the support of a quorum")
+	case l.now.Sub(g.lease.since) >= 2*l.cfg.electionTimeout()+l.failoverAfter(g) &&
+		(l.everSupported(g) || !l.requestsSupport(g)):
 		return l.stepDown(g, "no support of a quorum since the election")
 	}
 	return false

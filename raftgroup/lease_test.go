@@ -22,6 +22,8 @@ type leaseWorld struct {
 	lent  map[base.NodeID]base.Instant
 
 	detached base.NodeID // its storage agent is unreachable
+
+	failoverAfter time.Duration
 }
 
 // supports is the support of other nodes for one node.
@@ -43,6 +45,10 @@ func (s supports) Support(from base.NodeID) (support.Token, base.Instant) {
 }
 
 func (s supports) Asks() bool { return !s.w.mute[s.of] }
+
+func (s supports) RoundTrip(base.NodeID) time.Duration { return 0 }
+
+func (s supports) FailoverAfter(base.KeyspaceID) time.Duration { return s.w.failoverAfter }
 
 func (s supports) Lent(base.RangeID) base.Instant { return s.w.lent[s.of] }
 
@@ -105,7 +111,7 @@ func (w *leaseWorld) withdraw(from, of base.NodeID) {
 	w.live[k] = false
 	token := support.Token{Incarnation: w.nodes[from].incarnation, Epoch: w.epoch[k]}
 	w.nodes[of].ev.SupportLost = append(w.nodes[of].ev.SupportLost, from)
-	w.nodes[from].ev.Promised = append(w.nodes[from].ev.Promised, Promised{Node: of, Token: token})
+	w.nodes[from].ev.Promised = append(w.nodes[from].ev.Promised, Promised{Node: of, Token: token, SilentSince: w.now})
 }
 
 // leased reports whether readers on a node see a valid lease.
@@ -405,7 +411,7 @@ func TestLateGrantIsReleased(t *testing.T) {
 	l := w.leader(leaseRange)
 	was, f := w.others(l)[0], w.others(l)[1] // was led in an earlier term, in which f granted its fortification
 	g := f.loop.group(leaseRange)
-	g.fortification = fortification{true, g.term - 1, was.id, was.loop.group(leaseRange).replica}
+	g.fortification = fortification{live: true, term: g.term - 1, node: was.id, replica: was.loop.group(leaseRange).replica}
 	g.electionAt = base.Never
 	token, _ := supports{w, was.id}.Support(f.id)
 	w.cut[[2]base.NodeID{was.id, f.id}] = true // the first releases are lost

@@ -3,6 +3,7 @@ package raftgroup
 import (
 	"fmt"
 	"slices"
+	"time"
 
 	"go.etcd.io/raft/v3/quorum"
 
@@ -16,6 +17,10 @@ type Supports interface {
 	Support(base.NodeID) (support.Token, base.Instant)
 	// Asks reports whether this node requests support. It does not while its disk is stalled.
 	Asks() bool
+	// RoundTrip returns the recent average round trip to a node, or 0 if it is unknown.
+	RoundTrip(base.NodeID) time.Duration
+	// FailoverAfter returns how long the ranges of a keyspace wait for a silent leader. It may change at any time.
+	FailoverAfter(base.KeyspaceID) time.Duration
 	// Lent returns the time until which a storage agent may act on a lease of the range.
 	Lent(base.RangeID) base.Instant
 	// EndLease revokes the lease of a range at once, so that Lent no longer grows.

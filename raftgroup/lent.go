@@ -5,7 +5,7 @@ import "github.com/cairndb/cairn/internal/base"
 // The lease of a shard's range may be lent to a storage agent in another process (meta/lending). The loop cannot revoke such a lease at once, as it does for
 // readers. So it keeps the promises behind the lease until the loan has ended.
 
-func (g *group) managed() bool { return base.KeyspaceID(g.log.desc.GetKeyspaceId()).Managed() }
+func (g *group) managed() bool { return g.keyspace().Managed() }
 
 // endLending prevents further loans of the lease.
 func (l *Loop) endLending(g *group) {

@@ -43,6 +43,8 @@ type Loop struct {
 	promises      map[base.NodeID]Promised       // support promised by this node to others
 	silentUntil   base.Instant
 
+	nextLapseCheck base.Instant // when a follower may give up on a silent leader
+
 	earlyVotes map[base.RangeID]earlyVote      // vote requests for ranges that do not exist here yet
 	proposing  []*group                        // groups with proposals of this step
 	tombstones map[base.RangeID]base.ReplicaID // tombstones of this step, not yet visible in the store
@@ -72,7 +74,7 @@ func NewLoop(cfg Config, now base.Instant) (*Loop, error) {
 		groups: make(map[base.RangeID]*group), hibernated: make(map[base.RangeID]*hibernatedReplica),
 		earlyVotes: make(map[base.RangeID]earlyVote), tombstones: make(map[base.RangeID]base.ReplicaID),
 		promises: make(map[base.NodeID]Promised), silentUntil: now.Add(cfg.SilenceLimit),
-		releases: make(map[releaseKey]*pendingRelease), nextReleaseAt: base.Never,
+		releases: make(map[releaseKey]*pendingRelease), nextReleaseAt: base.Never, nextLapseCheck: base.Never,
 	}, nil
 }
 
@@ -129,7 +131,7 @@ func (l *Loop) Step(now base.Instant, ev *Events) (eff *Effects, err error) {
 		l.inflight = append(l.inflight, l.batch)
 		l.batch = batch{}
 	}
-	l.eff.Wake, l.eff.Leaders, l.eff.Awake = l.timers.next(), l.leaders, l.awake
+	l.eff.Wake, l.eff.Leaders, l.eff.Awake = min(l.timers.next(), l.nextLapseCheck), l.leaders, l.awake
 	if len(l.releases) > 0 {
 		l.eff.Wake = min(l.eff.Wake, l.nextReleaseAt)
 	}
@@ -302,7 +304,7 @@ func (l *Loop) admin(a *Admin) {
 }
 
 func (e *Effects) reset() {
-	e.Seq = 0
+	e.Seq, e.LeaseReturned = 0, false
 	e.Appends, e.Messages, e.Applies = base.Emptied(e.Appends), base.Emptied(e.Messages), base.Emptied(e.Applies)
 	e.ReadsReady, e.Failed, e.SendSnapshot = base.Emptied(e.ReadsReady), base.Emptied(e.Failed), base.Emptied(e.SendSnapshot)
 	e.DropStaged, e.Changes, e.Leases = base.Emptied(e.DropStaged), base.Emptied(e.Changes), base.Emptied(e.Leases)

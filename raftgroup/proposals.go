@@ -161,6 +161,9 @@ func (l *Loop) propose(p *Proposal) {
 	case g.role != raft.StateLeader:
 		l.fail(p.ID, g.notLeader())
 		return
+	case g.lease.lapse.active: // if the term ends, the outcome of an entry would be unknown, while this can be retried
+		l.fail(p.ID, g.notLeader())
+		return
 	case p.Barrier != nil:
 		l.proposeThroughBarrier(g, p)
 		return

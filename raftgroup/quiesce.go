@@ -45,7 +45,7 @@ func (l *Loop) tick(g *group) {
 		l.scheduleHibernation(g)
 		return
 	}
-	g.rawNode.Tick()
+	l.tickRaft(g)
 	g.nextTick, g.lastTick = l.now.Add(l.cfg.TickInterval), l.now
 	l.markReady(g)
 }
@@ -68,7 +68,7 @@ func (l *Loop) canSkipHeartbeat(g *group) bool {
 // followersCaughtUp reports whether no work is pending, and every reachable follower has the whole log, fortifies this
 // leader, and was heard from at or after since.
 func (l *Loop) followersCaughtUp(g *group, since base.Instant) bool {
-	if l.cfg.Supports == nil || g.applied != g.log.last ||
+	if l.cfg.Supports == nil || g.applied != g.log.last || g.lease.lapse.active ||
 		len(g.reads.waiting)+len(g.reads.rounds)+len(g.proposals.appended)+len(g.sending) > 0 ||
 		!l.hasLease(g) || l.unsyncedBatch(g) != nil || g.barriers != nil {
 		return false
@@ -109,8 +109,8 @@ func (l *Loop) onSupportGained(nodes []base.NodeID) {
 	}
 }
 
-// onSupportLost handles the end of support from nodes. Leaders that lost their lease with it step down (checkLease). The
-// others stay quiescent.
+// onSupportLost handles the end of support from nodes. Leaders that lost their lease with it wait or step down
+// (checkLease). The others stay quiescent.
 func (l *Loop) onSupportLost(nodes []base.NodeID) {
 	for _, id := range slices.Sorted(maps.Keys(l.hibernated)) {
 		if r := l.hibernated[id]; r.leading && r.hasReplicaOn(nodes) && !l.hasQuorumSupport(r) {
@@ -130,7 +130,7 @@ func (g *group) hasReplicaOn(nodes []base.NodeID) bool {
 	})
 }
 
-// recheckLease makes the leader step down if it lost its lease. Otherwise it fortifies its followers again.
+// recheckLease makes the leader step down if it has given up. Otherwise it fortifies its followers again.
 func (l *Loop) recheckLease(g *group) {
 	if l.checkLease(g) {
 		return
@@ -154,18 +154,11 @@ func (l *Loop) releaseRemoved(g *group, d *metapb.RangeDescriptor) {
 	}
 }
 
-// supportWithdrawn reports whether this node no longer supports the leader's node. The leader then counts as lost, even
-// if its messages still arrive.
-func (l *Loop) supportWithdrawn(g *group) bool {
-	p, ok := l.promises[g.nodeOf(g.lead)]
-	return ok && !p.Live
-}
-
 // campaignInstead makes this replica campaign soon if it rejected a candidate whose log is behind its own.
 func (l *Loop) campaignInstead(g *group, m *raftpb.Message) {
 	if l.cfg.Supports == nil || g.lead != 0 || g.fortification.live || g.role != raft.StateFollower || !g.voter() || !g.hasNewerLogThan(m) {
 		return
 	}
-	g.electionAt = min(g.electionAt, l.now.Add(l.cfg.takeoverStep()/4))
+	g.electionAt = min(g.electionAt, l.now.Add(l.cfg.SupportDuration/16))
 	l.updateDeadline(g)
 }

@@ -38,6 +38,13 @@ func abdicate(rn *raft.RawNode) {
 	}
 }
 
+// sendHeartbeats makes a leader send heartbeats without advancing Raft's clock.
+//
+// Assumption: MsgBeat, sent from the append thread, does nothing else.
+func sendHeartbeats(rn *raft.RawNode) {
+	_ = rn.Step(&raftpb.Message{Type: raftpb.MsgBeat.Enum(), From: new(raft.LocalAppendThread)})
+}
+
 // leaveTerm makes a leader a follower in the next term. Unlike abdicate, it also works for the only voter, which always has a quorum.
 //
 // Assumption: a MsgAppResp of a later term, sent from the append thread, changes only the role and the term.

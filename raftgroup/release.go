@@ -10,9 +10,9 @@ import (
 )
 
 // Releases of follower promises must arrive: a fortified replica has no election timer, and a removed one, or one that
-// a later leader does not know, hears from no other leader. So the loop resends each release until it is acknowledged, or
-// until the promise ends because its node withdrew support. It does so even if the former leader's replica no longer
-// exists.
+// a later leader does not know, hears from no other leader. So the loop resends each release until it is acknowledged,
+// even if the former leader's replica no longer exists. A new token does not replace the acknowledgement, because a
+// follower outlasts a lapse of support (patience.go).
 
 type releaseKey struct {
 	id   base.RangeID
@@ -23,7 +23,6 @@ type releaseKey struct {
 type pendingRelease struct {
 	from     base.ReplicaID
 	term     uint64
-	token    support.Token
 	tooOld   base.ReplicaID // set if the replica was removed: lower IDs are dead
 	nextSend base.Instant
 	backoff  time.Duration
@@ -41,7 +40,7 @@ func (l *Loop) enqueueRelease(id base.RangeID, from, to base.ReplicaID, f Fortif
 		return
 	}
 	k := releaseKey{id, to, f.Node}
-	o := &pendingRelease{from: from, term: term, token: f.Token, tooOld: tooOld, nextSend: l.now, backoff: minReleaseRetry}
+	o := &pendingRelease{from: from, term: term, tooOld: tooOld, nextSend: l.now, backoff: minReleaseRetry}
 	if tooOld == 0 { // else the replica was removed, and its vote does not count
 		o.nextSend = max(l.now, l.cfg.Supports.Lent(id))
 	}
@@ -67,10 +66,6 @@ func (l *Loop) sendReleases() {
 	l.nextReleaseAt = base.Never
 	for _, k := range keys {
 		o := l.releases[k]
-		if token, _ := l.cfg.Supports.Support(k.node); token != o.token {
-			delete(l.releases, k)
-			continue
-		}
 		if o.nextSend <= l.now {
 			l.eff.Messages = append(l.eff.Messages, Message{
 				Range: k.id, FromNode: l.cfg.Node, ToNode: k.node, FromReplica: o.from, ToReplica: k.to, StaleReplica: o.tooOld,

@@ -113,6 +113,9 @@ func (l *Loop) restartElection(g *group) {
 
 // fireTimers handles all timers that are due.
 func (l *Loop) fireTimers() {
+	if l.nextLapseCheck <= l.now {
+		l.replaceLostLeaders()
+	}
 	for l.timers.next() <= l.now {
 		g := l.timers.groups[0]
 		if g.nextTick <= l.now {
@@ -149,7 +152,7 @@ func (l *Loop) onElectionTimeout(g *group) {
 	case g.lead != 0 && !l.supportWithdrawn(g):
 		since = max(since, g.lastHeard)
 	case l.cfg.Supports != nil:
-		t = l.cfg.campaignRetry(1) // enough time for the candidate that got the vote
+		t = l.campaignRetry(g, 1) // enough time for the candidate that got the vote
 	}
 	if l.now.Sub(since) < t {
 		g.electionAt = since.Add(t + time.Duration(l.rand.Int63n(int64(t))))

@@ -73,6 +73,10 @@ type Copy struct {
 	Leads func() bool
 	// HasLease is like Leads, but does not count as a request. Use it for watchdogs and health checks.
 	HasLease func() bool
+	// FailoverAfter returns how long the other nodes wait for a silent leader. So if Leads becomes false, it may become
+	// true again within about that time: delay clients instead of failing them, and add it to every time-out after which
+	// the storage reports a Failure. An operator can change it at any time.
+	FailoverAfter func() time.Duration
 	// Async is set if the leader acknowledges a write alone, after it has synced it and checked Leads again. Lead and Confirm still wait for a majority. A follower
 	// sets aside the records that a new leader lacks, and reports them in Status.SetAside.
 	Async bool

@@ -28,7 +28,9 @@ type GRPCConfig struct {
 	Resolver    Resolver
 	// Credentials secure the connections to other nodes. Default: none.
 	Credentials credentials.TransportCredentials
-	Logger      *slog.Logger
+	// OnRefused is called whenever the machine of a node refuses or resets a connection for support. It must not block.
+	OnRefused func(base.NodeID)
+	Logger    *slog.Logger
 }
 
 // EnsureDefaults sets the default values of empty fields.

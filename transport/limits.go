@@ -1,6 +1,9 @@
 package transport
 
-import "math"
+import (
+	"math"
+	"time"
+)
 
 // Limits of frames and queues.
 const (
@@ -13,4 +16,7 @@ const (
 	FrameQueueBytes = 32 << 20
 	// FrameQueueLen limits the number of frames in that queue.
 	FrameQueueLen = 4096
+	// idleAfter closes the connections to former peers and partners in gossip, which would otherwise add up until each
+	// node is connected to all others.
+	idleAfter = 30 * time.Second
 )

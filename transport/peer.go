@@ -24,7 +24,7 @@ var errNoAddress = errors.New("unknown address")
 
 // peer sends frames to one node. It has a queue and a sender goroutine for each class, and a common circuit breaker. The breaker is open while there
 // is no stream. Then Send fails at once, and the senders reconnect with exponential backoff. A sender exits if the node has no address, for example
-// after its removal. When the node has an address again, the next Send starts a new sender.
+// after its removal, or if the node has got no frame of any class for idleAfter. The next Send starts a new sender.
 type peer struct {
 	t  *GRPC
 	id base.NodeID
@@ -47,6 +47,8 @@ type queue struct {
 	frames [][]byte
 	bytes  int
 	signal chan struct{} // capacity 1
+
+	sentBefore uint64 // peer.sent at the last check for idleness
 }
 
 func newPeer(t *GRPC, id base.NodeID) *peer { return &peer{t: t, id: id} }
@@ -84,7 +86,7 @@ func (p *peer) run(q *queue) {
 	for p.t.ctx.Err() == nil {
 		began := time.Now()
 		err := p.connectAndSend(q)
-		if p.t.ctx.Err() != nil {
+		if err == nil || p.t.ctx.Err() != nil {
 			return
 		}
 		p.checkRejection(err)
@@ -134,13 +136,29 @@ func (p *peer) retire(q *queue) bool {
 	return true
 }
 
-// connectAndSend opens a stream, sends frames, and returns the error that ended the stream.
+// retireIfIdle reports whether the sender of q must exit, because nothing was sent to the node since the last call.
+// Nodes that share a range always send support, so their connections stay ready for an election.
+func (p *peer) retireIfIdle(q *queue) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	idle := p.sent == q.sentBefore && len(q.frames) == 0
+	if q.sentBefore = p.sent; idle {
+		p.queues[q.class] = nil
+	}
+	return idle
+}
+
+// connectAndSend opens a stream, sends frames, and returns the error that ended the stream, or nil if it was idle.
 func (p *peer) connectAndSend(q *queue) error {
 	address, ok := p.t.cfg.Resolver.Address(p.id)
 	if !ok {
 		return errNoAddress
 	}
-	conn, err := p.t.dial(address)
+	var options []grpc.DialOption
+	if q.class == Support && p.t.cfg.OnRefused != nil {
+		options = p.reportRefusals()
+	}
+	conn, err := p.t.dial(address, options...)
 	if err != nil {
 		return err
 	}
@@ -172,9 +190,15 @@ func (p *peer) connectAndSend(q *queue) error {
 	}
 	p.markUp()
 	var frame transportpb.Frame
+	idle := time.NewTicker(idleAfter)
+	defer idle.Stop()
 	for {
 		select {
 		case <-q.signal:
+		case <-idle.C:
+			if p.retireIfIdle(q) {
+				return nil
+			}
 		case err := <-ended:
 			return err
 		}
@@ -188,8 +212,8 @@ func (p *peer) connectAndSend(q *queue) error {
 }
 
 // dial returns a connection that connects with its first stream. gRPC's reconnect backoff is short, because the breaker adds its own.
-func (t *GRPC) dial(address string) (*grpc.ClientConn, error) {
-	return grpc.NewClient("passthrough:///"+address,
+func (t *GRPC) dial(address string, overrides ...grpc.DialOption) (*grpc.ClientConn, error) {
+	options := []grpc.DialOption{
 		grpc.WithTransportCredentials(t.cfg.Credentials),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: base.ReconnectMin, Multiplier: 2, MaxDelay: base.ReconnectMax},
@@ -198,8 +222,9 @@ func (t *GRPC) dial(address string) (*grpc.ClientConn, error) {
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: base.PeerKeepAlive, Timeout: base.PeerKeepAliveTimeout}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(base.MaxFrameBytes+RequestOverheadBytes),
 			grpc.MaxCallSendMsgSize(base.MaxFrameBytes+RequestOverheadBytes)),
-		grpc.WithInitialWindowSize(1<<20), grpc.WithInitialConnWindowSize(4<<20),
-	)
+		grpc.WithInitialWindowSize(1 << 20), grpc.WithInitialConnWindowSize(4 << 20),
+	}
+	return grpc.NewClient("passthrough:///"+address, append(options, overrides...)...)
 }
 
 func (p *peer) takeAll(q *queue) [][]byte {

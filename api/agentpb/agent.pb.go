@@ -162,10 +162,12 @@ func (x *AttachResponse) GetFeatures() []string {
 
 type LendRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`                           // counts the calls of a session, from 1
-	Until         uint64                 `protobuf:"varint,2,opt,name=until,proto3" json:"until,omitempty"`                             // deadline of all rights; may be earlier than the previous one
-	Changes       []*Right               `protobuf:"bytes,3,rep,name=changes,proto3" json:"changes,omitempty"`                          // since the previous call
-	HandedOver    bool                   `protobuf:"varint,4,opt,name=handed_over,json=handedOver,proto3" json:"handed_over,omitempty"` // answers LendResponse.stopping: the database may stop now
+	Number        uint64                 `protobuf:"varint,1,opt,name=number,proto3" json:"number,omitempty"`                                    // counts the calls of a session, from 1
+	Until         uint64                 `protobuf:"varint,2,opt,name=until,proto3" json:"until,omitempty"`                                      // deadline of all rights; may be earlier than the previous one
+	Changes       []*Right               `protobuf:"bytes,3,rep,name=changes,proto3" json:"changes,omitempty"`                                   // since the previous call
+	HandedOver    bool                   `protobuf:"varint,4,opt,name=handed_over,json=handedOver,proto3" json:"handed_over,omitempty"`          // answers LendResponse.stopping: the database may stop now
+	FailoverAfter uint64                 `protobuf:"varint,5,opt,name=failover_after,json=failoverAfter,proto3" json:"failover_after,omitempty"` // nanoseconds for which a right that has ended may return at the same epoch
+	Leading       bool                   `protobuf:"varint,6,opt,name=leading,proto3" json:"leading,omitempty"`                                  // some copy leads, whether or not it has its right now
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -224,6 +226,20 @@ func (x *LendRequest) GetChanges() []*Right {
 func (x *LendRequest) GetHandedOver() bool {
 	if x != nil {
 		return x.HandedOver
+	}
+	return false
+}
+
+func (x *LendRequest) GetFailoverAfter() uint64 {
+	if x != nil {
+		return x.FailoverAfter
+	}
+	return 0
+}
+
+func (x *LendRequest) GetLeading() bool {
+	if x != nil {
+		return x.Leading
 	}
 	return false
 }
@@ -2216,13 +2232,15 @@ const file_api_agentpb_agent_proto_rawDesc = "" +
 	"\x0eAttachResponse\x12\x10\n" +
 	"\x03now\x18\x01 \x01(\x04R\x03now\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\rR\aversion\x12\x1a\n" +
-	"\bfeatures\x18\x03 \x03(\tR\bfeatures\"\x8d\x01\n" +
+	"\bfeatures\x18\x03 \x03(\tR\bfeatures\"\xce\x01\n" +
 	"\vLendRequest\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05until\x18\x02 \x01(\x04R\x05until\x12/\n" +
 	"\achanges\x18\x03 \x03(\v2\x15.cairn.agent.v1.RightR\achanges\x12\x1f\n" +
 	"\vhanded_over\x18\x04 \x01(\bR\n" +
-	"handedOver\"3\n" +
+	"handedOver\x12%\n" +
+	"\x0efailover_after\x18\x05 \x01(\x04R\rfailoverAfter\x12\x18\n" +
+	"\aleading\x18\x06 \x01(\bR\aleading\"3\n" +
 	"\x05Right\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"V\n" +

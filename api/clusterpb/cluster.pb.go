@@ -3883,6 +3883,7 @@ type SupportEntry struct {
 	Promised         bool                   `protobuf:"varint,3,opt,name=promised,proto3" json:"promised,omitempty"`                                         // this node supports the peer
 	TokenIncarnation uint64                 `protobuf:"varint,4,opt,name=token_incarnation,json=tokenIncarnation,proto3" json:"token_incarnation,omitempty"` // token of the peer's support for this node
 	TokenEpoch       uint64                 `protobuf:"varint,5,opt,name=token_epoch,json=tokenEpoch,proto3" json:"token_epoch,omitempty"`
+	RoundTripMicros  int64                  `protobuf:"varint,6,opt,name=round_trip_micros,json=roundTripMicros,proto3" json:"round_trip_micros,omitempty"` // recent average; 0: unknown
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
 }
@@ -3948,6 +3949,13 @@ func (x *SupportEntry) GetTokenIncarnation() uint64 {
 func (x *SupportEntry) GetTokenEpoch() uint64 {
 	if x != nil {
 		return x.TokenEpoch
+	}
+	return 0
+}
+
+func (x *SupportEntry) GetRoundTripMicros() int64 {
+	if x != nil {
+		return x.RoundTripMicros
 	}
 	return 0
 }
@@ -5305,7 +5313,7 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\x06report\x18\x0f \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\x12\x1f\n" +
 	"\vunix_micros\x18\x15 \x01(\x03R\n" +
 	"unixMicros\x12\x16\n" +
-	"\x06alarms\x18\x16 \x03(\tR\x06alarms\"\xad\x01\n" +
+	"\x06alarms\x18\x16 \x03(\tR\x06alarms\"\xd9\x01\n" +
 	"\fSupportEntry\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\x04R\x04node\x12\x1f\n" +
 	"\vleft_micros\x18\x02 \x01(\x03R\n" +
@@ -5313,7 +5321,8 @@ const file_api_clusterpb_cluster_proto_rawDesc = "" +
 	"\bpromised\x18\x03 \x01(\bR\bpromised\x12+\n" +
 	"\x11token_incarnation\x18\x04 \x01(\x04R\x10tokenIncarnation\x12\x1f\n" +
 	"\vtoken_epoch\x18\x05 \x01(\x04R\n" +
-	"tokenEpoch\"\xc3\x02\n" +
+	"tokenEpoch\x12*\n" +
+	"\x11round_trip_micros\x18\x06 \x01(\x03R\x0froundTripMicros\"\xc3\x02\n" +
 	"\n" +
 	"RangeEntry\x12>\n" +
 	"\n" +

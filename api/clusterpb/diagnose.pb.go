@@ -137,6 +137,8 @@ type WhatIfResponse struct {
 	Bytes         uint64                 `protobuf:"varint,6,opt,name=bytes,proto3" json:"bytes,omitempty"`             // their size
 	Incomplete    bool                   `protobuf:"varint,7,opt,name=incomplete,proto3" json:"incomplete,omitempty"`   // the planner ran out of time, and would make further changes
 	Explanation   *metapb.Explanation    `protobuf:"bytes,8,opt,name=explanation,proto3" json:"explanation,omitempty"`
+	RiskBefore    float64                `protobuf:"fixed64,9,opt,name=risk_before,json=riskBefore,proto3" json:"risk_before,omitempty"` // probability that the failure of two random nodes takes the quorum of some range
+	RiskAfter     float64                `protobuf:"fixed64,10,opt,name=risk_after,json=riskAfter,proto3" json:"risk_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -225,6 +227,20 @@ func (x *WhatIfResponse) GetExplanation() *metapb.Explanation {
 		return x.Explanation
 	}
 	return nil
+}
+
+func (x *WhatIfResponse) GetRiskBefore() float64 {
+	if x != nil {
+		return x.RiskBefore
+	}
+	return 0
+}
+
+func (x *WhatIfResponse) GetRiskAfter() float64 {
+	if x != nil {
+		return x.RiskAfter
+	}
+	return 0
 }
 
 type RangeForecast struct {
@@ -522,7 +538,7 @@ const file_api_clusterpb_diagnose_proto_rawDesc = "" +
 	"\x05shard\x18\x06 \x01(\rH\x00R\x05shard\x88\x01\x01\x12\x19\n" +
 	"\brange_id\x18\a \x01(\x04R\arangeId\x12\x1b\n" +
 	"\tfrom_node\x18\b \x01(\x04R\bfromNodeB\b\n" +
-	"\x06_shard\"\xc5\x02\n" +
+	"\x06_shard\"\x85\x03\n" +
 	"\x0eWhatIfResponse\x127\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x1f.cairn.cluster.v1.RangeForecastR\x06ranges\x124\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x1e.cairn.cluster.v1.NodeForecastR\x05nodes\x12 \n" +
@@ -533,7 +549,12 @@ const file_api_clusterpb_diagnose_proto_rawDesc = "" +
 	"\n" +
 	"incomplete\x18\a \x01(\bR\n" +
 	"incomplete\x12<\n" +
-	"\vexplanation\x18\b \x01(\v2\x1a.cairn.meta.v1.ExplanationR\vexplanation\"\xed\x01\n" +
+	"\vexplanation\x18\b \x01(\v2\x1a.cairn.meta.v1.ExplanationR\vexplanation\x12\x1f\n" +
+	"\vrisk_before\x18\t \x01(\x01R\n" +
+	"riskBefore\x12\x1d\n" +
+	"\n" +
+	"risk_after\x18\n" +
+	" \x01(\x01R\triskAfter\"\xed\x01\n" +
 	"\rRangeForecast\x12\x19\n" +
 	"\brange_id\x18\x01 \x01(\x04R\arangeId\x12\x1a\n" +
 	"\bkeyspace\x18\x02 \x01(\tR\bkeyspace\x12\x19\n" +

@@ -1722,6 +1722,8 @@ type HeartbeatRequest struct {
 	Load          *NodeLoad              `protobuf:"bytes,7,opt,name=load,proto3" json:"load,omitempty"`
 	Heard         []*PeerReport          `protobuf:"bytes,8,rep,name=heard,proto3" json:"heard,omitempty"` // one for each node that shares a range with the sender
 	Report        *NodeReport            `protobuf:"bytes,9,opt,name=report,proto3" json:"report,omitempty"`
+	Failovers     []*Failover            `protobuf:"bytes,10,rep,name=failovers,proto3" json:"failovers,omitempty"` // recent ones in which the sender has voted
+	Brief         bool                   `protobuf:"varint,11,opt,name=brief,proto3" json:"brief,omitempty"`        // the sender needs the health only of the nodes that have a problem
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1819,6 +1821,20 @@ func (x *HeartbeatRequest) GetReport() *NodeReport {
 	return nil
 }
 
+func (x *HeartbeatRequest) GetFailovers() []*Failover {
+	if x != nil {
+		return x.Failovers
+	}
+	return nil
+}
+
+func (x *HeartbeatRequest) GetBrief() bool {
+	if x != nil {
+		return x.Brief
+	}
+	return false
+}
+
 // PeerReport is a node's view of one of its peers.
 type PeerReport struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -1826,6 +1842,7 @@ type PeerReport struct {
 	Supports        bool                   `protobuf:"varint,2,opt,name=supports,proto3" json:"supports,omitempty"`                                        // the reporting node supports the peer, so the peer requests support and its disk completes syncs
 	Supported       bool                   `protobuf:"varint,3,opt,name=supported,proto3" json:"supported,omitempty"`                                      // the peer supports the reporting node
 	RoundTripMicros int64                  `protobuf:"varint,4,opt,name=round_trip_micros,json=roundTripMicros,proto3" json:"round_trip_micros,omitempty"` // 0: unknown
+	DistanceMicros  int64                  `protobuf:"varint,5,opt,name=distance_micros,json=distanceMicros,proto3" json:"distance_micros,omitempty"`      // shortest recent round trip, which queues and pauses do not affect; 0: unknown
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
@@ -1888,6 +1905,82 @@ func (x *PeerReport) GetRoundTripMicros() int64 {
 	return 0
 }
 
+func (x *PeerReport) GetDistanceMicros() int64 {
+	if x != nil {
+		return x.DistanceMicros
+	}
+	return 0
+}
+
+// Failover is the unplanned loss of the leaders of one node.
+type Failover struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	NodeId        uint64                 `protobuf:"varint,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	AgeMicros     int64                  `protobuf:"varint,2,opt,name=age_micros,json=ageMicros,proto3" json:"age_micros,omitempty"`
+	Evidence      string                 `protobuf:"bytes,3,opt,name=evidence,proto3" json:"evidence,omitempty"` // what was observed, for how long, and why the others stopped waiting
+	Crashed       bool                   `protobuf:"varint,4,opt,name=crashed,proto3" json:"crashed,omitempty"`  // the process had ended; otherwise it may have been slow or cut off
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Failover) Reset() {
+	*x = Failover{}
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Failover) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Failover) ProtoMessage() {}
+
+func (x *Failover) ProtoReflect() protoreflect.Message {
+	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Failover.ProtoReflect.Descriptor instead.
+func (*Failover) Descriptor() ([]byte, []int) {
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Failover) GetNodeId() uint64 {
+	if x != nil {
+		return x.NodeId
+	}
+	return 0
+}
+
+func (x *Failover) GetAgeMicros() int64 {
+	if x != nil {
+		return x.AgeMicros
+	}
+	return 0
+}
+
+func (x *Failover) GetEvidence() string {
+	if x != nil {
+		return x.Evidence
+	}
+	return ""
+}
+
+func (x *Failover) GetCrashed() bool {
+	if x != nil {
+		return x.Crashed
+	}
+	return false
+}
+
 // HeartbeatResponse is the state of the cluster according to the leader of `sys`.
 type HeartbeatResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1895,13 +1988,14 @@ type HeartbeatResponse struct {
 	Nodes         []*NodeHealth          `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	Alarms        [][]byte               `protobuf:"bytes,3,rep,name=alarms,proto3" json:"alarms,omitempty"`   // all active alarms, as etcdserverpb.AlarmMember
 	Targets       *Targets               `protobuf:"bytes,4,opt,name=targets,proto3" json:"targets,omitempty"` // unset until the leader has read `sys`
+	Brief         bool                   `protobuf:"varint,5,opt,name=brief,proto3" json:"brief,omitempty"`    // nodes omits those without a problem
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *HeartbeatResponse) Reset() {
 	*x = HeartbeatResponse{}
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1913,7 +2007,7 @@ func (x *HeartbeatResponse) String() string {
 func (*HeartbeatResponse) ProtoMessage() {}
 
 func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[15]
+	mi := &file_api_metapb_meta_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1926,7 +2020,7 @@ func (x *HeartbeatResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeartbeatResponse.ProtoReflect.Descriptor instead.
 func (*HeartbeatResponse) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{15}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *HeartbeatResponse) GetOwn() *NodeRecord {
@@ -1957,6 +2051,13 @@ func (x *HeartbeatResponse) GetTargets() *Targets {
 	return nil
 }
 
+func (x *HeartbeatResponse) GetBrief() bool {
+	if x != nil {
+		return x.Brief
+	}
+	return false
+}
+
 // NodeHealth is what the leader of `sys` knows about a node besides its record. It is not stored.
 type NodeHealth struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
@@ -1966,16 +2067,17 @@ type NodeHealth struct {
 	Reporters       []uint64               `protobuf:"varint,4,rep,packed,name=reporters,proto3" json:"reporters,omitempty"`                             // nodes whose reports about it count
 	Supporters      []uint64               `protobuf:"varint,5,rep,packed,name=supporters,proto3" json:"supporters,omitempty"`                           // reporters that support it
 	Load            *NodeLoad              `protobuf:"bytes,6,opt,name=load,proto3" json:"load,omitempty"`
-	Slow            string                 `protobuf:"bytes,7,opt,name=slow,proto3" json:"slow,omitempty"`   // evidence that the node is slow; empty: it is not
-	Why             string                 `protobuf:"bytes,8,opt,name=why,proto3" json:"why,omitempty"`     // explanation of its state
-	Hears           []*PeerReport          `protobuf:"bytes,9,rep,name=hears,proto3" json:"hears,omitempty"` // its own reports about its peers
+	Slow            string                 `protobuf:"bytes,7,opt,name=slow,proto3" json:"slow,omitempty"`            // evidence that the node is slow; empty: it is not
+	Why             string                 `protobuf:"bytes,8,opt,name=why,proto3" json:"why,omitempty"`              // explanation of its state
+	Hears           []*PeerReport          `protobuf:"bytes,9,rep,name=hears,proto3" json:"hears,omitempty"`          // its own reports about its peers
+	Failovers       []*Failover            `protobuf:"bytes,10,rep,name=failovers,proto3" json:"failovers,omitempty"` // in which it has lost its leaders recently, the latest first
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
 
 func (x *NodeHealth) Reset() {
 	*x = NodeHealth{}
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1987,7 +2089,7 @@ func (x *NodeHealth) String() string {
 func (*NodeHealth) ProtoMessage() {}
 
 func (x *NodeHealth) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[16]
+	mi := &file_api_metapb_meta_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2000,7 +2102,7 @@ func (x *NodeHealth) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeHealth.ProtoReflect.Descriptor instead.
 func (*NodeHealth) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{16}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *NodeHealth) GetNodeId() uint64 {
@@ -2066,6 +2168,13 @@ func (x *NodeHealth) GetHears() []*PeerReport {
 	return nil
 }
 
+func (x *NodeHealth) GetFailovers() []*Failover {
+	if x != nil {
+		return x.Failovers
+	}
+	return nil
+}
+
 // Constraint restricts the nodes for replicas or leaders. Text form: +region=eu, -zone=a, ~ssd, +region=eu:2.
 type Constraint struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2079,7 +2188,7 @@ type Constraint struct {
 
 func (x *Constraint) Reset() {
 	*x = Constraint{}
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2091,7 +2200,7 @@ func (x *Constraint) String() string {
 func (*Constraint) ProtoMessage() {}
 
 func (x *Constraint) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[17]
+	mi := &file_api_metapb_meta_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2104,7 +2213,7 @@ func (x *Constraint) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Constraint.ProtoReflect.Descriptor instead.
 func (*Constraint) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{17}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Constraint) GetKind() ConstraintKind {
@@ -2137,17 +2246,18 @@ func (x *Constraint) GetReplicas() uint32 {
 
 // PlacementPolicy configures the placement of a keyspace's ranges. Zero values are replaced by the cluster's defaults.
 type PlacementPolicy struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Replicas      uint32                 `protobuf:"varint,1,opt,name=replicas,proto3" json:"replicas,omitempty"` // voters of each range
-	Constraints   []*Constraint          `protobuf:"bytes,2,rep,name=constraints,proto3" json:"constraints,omitempty"`
-	Leaders       []*Constraint          `protobuf:"bytes,3,rep,name=leaders,proto3" json:"leaders,omitempty"` // preferences for leaders; the first one that any voter satisfies applies
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state               protoimpl.MessageState `protogen:"open.v1"`
+	Replicas            uint32                 `protobuf:"varint,1,opt,name=replicas,proto3" json:"replicas,omitempty"` // voters of each range
+	Constraints         []*Constraint          `protobuf:"bytes,2,rep,name=constraints,proto3" json:"constraints,omitempty"`
+	Leaders             []*Constraint          `protobuf:"bytes,3,rep,name=leaders,proto3" json:"leaders,omitempty"`                                                             // preferences for leaders; the first one that any voter satisfies applies
+	FailoverAfterMillis *uint64                `protobuf:"varint,4,opt,name=failover_after_millis,json=failoverAfterMillis,proto3,oneof" json:"failover_after_millis,omitempty"` // how long the followers wait for a silent leader; 0 is a value here
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *PlacementPolicy) Reset() {
 	*x = PlacementPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2159,7 +2269,7 @@ func (x *PlacementPolicy) String() string {
 func (*PlacementPolicy) ProtoMessage() {}
 
 func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[18]
+	mi := &file_api_metapb_meta_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2172,7 +2282,7 @@ func (x *PlacementPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlacementPolicy.ProtoReflect.Descriptor instead.
 func (*PlacementPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{18}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PlacementPolicy) GetReplicas() uint32 {
@@ -2196,6 +2306,13 @@ func (x *PlacementPolicy) GetLeaders() []*Constraint {
 	return nil
 }
 
+func (x *PlacementPolicy) GetFailoverAfterMillis() uint64 {
+	if x != nil && x.FailoverAfterMillis != nil {
+		return *x.FailoverAfterMillis
+	}
+	return 0
+}
+
 // ClusterPolicy configures failure handling and rebalancing. Zero values are replaced by the defaults (meta/policy).
 type ClusterPolicy struct {
 	state                  protoimpl.MessageState `protogen:"open.v1"`
@@ -2210,13 +2327,14 @@ type ClusterPolicy struct {
 	ImbalancePermille      uint32                 `protobuf:"varint,9,opt,name=imbalance_permille,json=imbalancePermille,proto3" json:"imbalance_permille,omitempty"`                    // deviation of a node's load from the mean above which replicas are rebalanced
 	NoBalance              bool                   `protobuf:"varint,10,opt,name=no_balance,json=noBalance,proto3" json:"no_balance,omitempty"`                                           // do not rebalance replicas
 	FinalizeAfterMillis    uint64                 `protobuf:"varint,11,opt,name=finalize_after_millis,json=finalizeAfterMillis,proto3" json:"finalize_after_millis,omitempty"`           // time after which a version that all nodes run is finalized; 0: only by an operator
+	ScatterWidth           uint32                 `protobuf:"varint,12,opt,name=scatter_width,json=scatterWidth,proto3" json:"scatter_width,omitempty"`                                  // number of nodes with which a node should share ranges at most
 	unknownFields          protoimpl.UnknownFields
 	sizeCache              protoimpl.SizeCache
 }
 
 func (x *ClusterPolicy) Reset() {
 	*x = ClusterPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2228,7 +2346,7 @@ func (x *ClusterPolicy) String() string {
 func (*ClusterPolicy) ProtoMessage() {}
 
 func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[19]
+	mi := &file_api_metapb_meta_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2241,7 +2359,7 @@ func (x *ClusterPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterPolicy.ProtoReflect.Descriptor instead.
 func (*ClusterPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{19}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ClusterPolicy) GetFailedAfterMillis() uint64 {
@@ -2321,6 +2439,13 @@ func (x *ClusterPolicy) GetFinalizeAfterMillis() uint64 {
 	return 0
 }
 
+func (x *ClusterPolicy) GetScatterWidth() uint32 {
+	if x != nil {
+		return x.ScatterWidth
+	}
+	return 0
+}
+
 // PolicyRecord is stored in `sys` under policy/<keyspace id>. Keyspace 0 stands for the cluster: its record also has the defaults for all keyspaces.
 type PolicyRecord struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -2336,7 +2461,7 @@ type PolicyRecord struct {
 
 func (x *PolicyRecord) Reset() {
 	*x = PolicyRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2348,7 +2473,7 @@ func (x *PolicyRecord) String() string {
 func (*PolicyRecord) ProtoMessage() {}
 
 func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[20]
+	mi := &file_api_metapb_meta_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2361,7 +2486,7 @@ func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyRecord.ProtoReflect.Descriptor instead.
 func (*PolicyRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{20}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PolicyRecord) GetKeyspaceId() uint64 {
@@ -2418,7 +2543,7 @@ type ShardPolicy struct {
 
 func (x *ShardPolicy) Reset() {
 	*x = ShardPolicy{}
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2430,7 +2555,7 @@ func (x *ShardPolicy) String() string {
 func (*ShardPolicy) ProtoMessage() {}
 
 func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[21]
+	mi := &file_api_metapb_meta_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2443,7 +2568,7 @@ func (x *ShardPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardPolicy.ProtoReflect.Descriptor instead.
 func (*ShardPolicy) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{21}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ShardPolicy) GetShard() uint32 {
@@ -2498,7 +2623,7 @@ type Operation struct {
 
 func (x *Operation) Reset() {
 	*x = Operation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2510,7 +2635,7 @@ func (x *Operation) String() string {
 func (*Operation) ProtoMessage() {}
 
 func (x *Operation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[22]
+	mi := &file_api_metapb_meta_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2523,7 +2648,7 @@ func (x *Operation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Operation.ProtoReflect.Descriptor instead.
 func (*Operation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{22}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Operation) GetOpId() uint64 {
@@ -2692,7 +2817,7 @@ type Explanation struct {
 
 func (x *Explanation) Reset() {
 	*x = Explanation{}
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2704,7 +2829,7 @@ func (x *Explanation) String() string {
 func (*Explanation) ProtoMessage() {}
 
 func (x *Explanation) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[23]
+	mi := &file_api_metapb_meta_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2717,7 +2842,7 @@ func (x *Explanation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Explanation.ProtoReflect.Descriptor instead.
 func (*Explanation) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{23}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Explanation) GetRange() *RangeDescriptor {
@@ -2805,7 +2930,7 @@ type SieveRule struct {
 
 func (x *SieveRule) Reset() {
 	*x = SieveRule{}
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2817,7 +2942,7 @@ func (x *SieveRule) String() string {
 func (*SieveRule) ProtoMessage() {}
 
 func (x *SieveRule) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[24]
+	mi := &file_api_metapb_meta_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2830,7 +2955,7 @@ func (x *SieveRule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SieveRule.ProtoReflect.Descriptor instead.
 func (*SieveRule) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{24}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SieveRule) GetName() string {
@@ -2876,7 +3001,7 @@ type Candidate struct {
 
 func (x *Candidate) Reset() {
 	*x = Candidate{}
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2888,7 +3013,7 @@ func (x *Candidate) String() string {
 func (*Candidate) ProtoMessage() {}
 
 func (x *Candidate) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[25]
+	mi := &file_api_metapb_meta_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2901,7 +3026,7 @@ func (x *Candidate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Candidate.ProtoReflect.Descriptor instead.
 func (*Candidate) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{25}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Candidate) GetNodeId() uint64 {
@@ -2962,7 +3087,7 @@ type KeyspaceRecord struct {
 
 func (x *KeyspaceRecord) Reset() {
 	*x = KeyspaceRecord{}
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2974,7 +3099,7 @@ func (x *KeyspaceRecord) String() string {
 func (*KeyspaceRecord) ProtoMessage() {}
 
 func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[26]
+	mi := &file_api_metapb_meta_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2987,7 +3112,7 @@ func (x *KeyspaceRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyspaceRecord.ProtoReflect.Descriptor instead.
 func (*KeyspaceRecord) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{26}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *KeyspaceRecord) GetKeyspaceId() uint64 {
@@ -3046,13 +3171,14 @@ type ShardGroup struct {
 	Acks          ShardAcks              `protobuf:"varint,2,opt,name=acks,proto3,enum=cairn.meta.v1.ShardAcks" json:"acks,omitempty"`
 	Nodes         []uint64               `protobuf:"varint,3,rep,packed,name=nodes,proto3" json:"nodes,omitempty"` // nodes that get the first copies, in turn
 	Election      ShardElection          `protobuf:"varint,4,opt,name=election,proto3,enum=cairn.meta.v1.ShardElection" json:"election,omitempty"`
+	Strides       uint32                 `protobuf:"varint,5,opt,name=strides,proto3" json:"strides,omitempty"` // number of different distances in `nodes` between the first copies of a shard; 0: all
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShardGroup) Reset() {
 	*x = ShardGroup{}
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3064,7 +3190,7 @@ func (x *ShardGroup) String() string {
 func (*ShardGroup) ProtoMessage() {}
 
 func (x *ShardGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[27]
+	mi := &file_api_metapb_meta_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3077,7 +3203,7 @@ func (x *ShardGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardGroup.ProtoReflect.Descriptor instead.
 func (*ShardGroup) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{27}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ShardGroup) GetShards() uint32 {
@@ -3108,6 +3234,13 @@ func (x *ShardGroup) GetElection() ShardElection {
 	return ShardElection_SHARD_ELECTION_UNSPECIFIED
 }
 
+func (x *ShardGroup) GetStrides() uint32 {
+	if x != nil {
+		return x.Strides
+	}
+	return 0
+}
+
 // StoreIdentity is the first record of a store (engine key 0x01).
 type StoreIdentity struct {
 	state                    protoimpl.MessageState `protogen:"open.v1"`
@@ -3124,7 +3257,7 @@ type StoreIdentity struct {
 
 func (x *StoreIdentity) Reset() {
 	*x = StoreIdentity{}
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3136,7 +3269,7 @@ func (x *StoreIdentity) String() string {
 func (*StoreIdentity) ProtoMessage() {}
 
 func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[28]
+	mi := &file_api_metapb_meta_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3149,7 +3282,7 @@ func (x *StoreIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoreIdentity.ProtoReflect.Descriptor instead.
 func (*StoreIdentity) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{28}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *StoreIdentity) GetClusterId() uint64 {
@@ -3212,7 +3345,7 @@ type AddressBook struct {
 
 func (x *AddressBook) Reset() {
 	*x = AddressBook{}
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3224,7 +3357,7 @@ func (x *AddressBook) String() string {
 func (*AddressBook) ProtoMessage() {}
 
 func (x *AddressBook) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[29]
+	mi := &file_api_metapb_meta_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3237,7 +3370,7 @@ func (x *AddressBook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddressBook.ProtoReflect.Descriptor instead.
 func (*AddressBook) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{29}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *AddressBook) GetNodes() []*NodeRecord {
@@ -3266,7 +3399,7 @@ type NodeAddress struct {
 
 func (x *NodeAddress) Reset() {
 	*x = NodeAddress{}
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3278,7 +3411,7 @@ func (x *NodeAddress) String() string {
 func (*NodeAddress) ProtoMessage() {}
 
 func (x *NodeAddress) ProtoReflect() protoreflect.Message {
-	mi := &file_api_metapb_meta_proto_msgTypes[30]
+	mi := &file_api_metapb_meta_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3291,7 +3424,7 @@ func (x *NodeAddress) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeAddress.ProtoReflect.Descriptor instead.
 func (*NodeAddress) Descriptor() ([]byte, []int) {
-	return file_api_metapb_meta_proto_rawDescGZIP(), []int{30}
+	return file_api_metapb_meta_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *NodeAddress) GetNodeId() uint64 {
@@ -3446,7 +3579,7 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x19snapshot_bytes_per_second\x18\x0e \x01(\x04R\x16snapshotBytesPerSecond\x12%\n" +
 	"\x0ecopying_paused\x18\x0f \x01(\tR\rcopyingPaused\x12'\n" +
 	"\x0fdatabase_micros\x18\x10 \x01(\x03R\x0edatabaseMicros\x12!\n" +
-	"\fhas_database\x18\x11 \x01(\bR\vhasDatabase\"\xba\x02\n" +
+	"\fhas_database\x18\x11 \x01(\bR\vhasDatabase\"\x87\x03\n" +
 	"\x10HeartbeatRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x14\n" +
@@ -3456,18 +3589,29 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\aversion\x18\x06 \x01(\tR\aversion\x12+\n" +
 	"\x04load\x18\a \x01(\v2\x17.cairn.meta.v1.NodeLoadR\x04load\x12/\n" +
 	"\x05heard\x18\b \x03(\v2\x19.cairn.meta.v1.PeerReportR\x05heard\x121\n" +
-	"\x06report\x18\t \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\"\x8b\x01\n" +
+	"\x06report\x18\t \x01(\v2\x19.cairn.meta.v1.NodeReportR\x06report\x125\n" +
+	"\tfailovers\x18\n" +
+	" \x03(\v2\x17.cairn.meta.v1.FailoverR\tfailovers\x12\x14\n" +
+	"\x05brief\x18\v \x01(\bR\x05brief\"\xb4\x01\n" +
 	"\n" +
 	"PeerReport\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1a\n" +
 	"\bsupports\x18\x02 \x01(\bR\bsupports\x12\x1c\n" +
 	"\tsupported\x18\x03 \x01(\bR\tsupported\x12*\n" +
-	"\x11round_trip_micros\x18\x04 \x01(\x03R\x0froundTripMicros\"\xbb\x01\n" +
+	"\x11round_trip_micros\x18\x04 \x01(\x03R\x0froundTripMicros\x12'\n" +
+	"\x0fdistance_micros\x18\x05 \x01(\x03R\x0edistanceMicros\"x\n" +
+	"\bFailover\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x1d\n" +
+	"\n" +
+	"age_micros\x18\x02 \x01(\x03R\tageMicros\x12\x1a\n" +
+	"\bevidence\x18\x03 \x01(\tR\bevidence\x12\x18\n" +
+	"\acrashed\x18\x04 \x01(\bR\acrashed\"\xd1\x01\n" +
 	"\x11HeartbeatResponse\x12+\n" +
 	"\x03own\x18\x01 \x01(\v2\x19.cairn.meta.v1.NodeRecordR\x03own\x12/\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x19.cairn.meta.v1.NodeHealthR\x05nodes\x12\x16\n" +
 	"\x06alarms\x18\x03 \x03(\fR\x06alarms\x120\n" +
-	"\atargets\x18\x04 \x01(\v2\x16.cairn.meta.v1.TargetsR\atargets\"\xb5\x02\n" +
+	"\atargets\x18\x04 \x01(\v2\x16.cairn.meta.v1.TargetsR\atargets\x12\x14\n" +
+	"\x05brief\x18\x05 \x01(\bR\x05brief\"\xec\x02\n" +
 	"\n" +
 	"NodeHealth\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12!\n" +
@@ -3480,17 +3624,21 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x04load\x18\x06 \x01(\v2\x17.cairn.meta.v1.NodeLoadR\x04load\x12\x12\n" +
 	"\x04slow\x18\a \x01(\tR\x04slow\x12\x10\n" +
 	"\x03why\x18\b \x01(\tR\x03why\x12/\n" +
-	"\x05hears\x18\t \x03(\v2\x19.cairn.meta.v1.PeerReportR\x05hears\"\x83\x01\n" +
+	"\x05hears\x18\t \x03(\v2\x19.cairn.meta.v1.PeerReportR\x05hears\x125\n" +
+	"\tfailovers\x18\n" +
+	" \x03(\v2\x17.cairn.meta.v1.FailoverR\tfailovers\"\x83\x01\n" +
 	"\n" +
 	"Constraint\x121\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1d.cairn.meta.v1.ConstraintKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\tR\x05value\x12\x1a\n" +
-	"\breplicas\x18\x04 \x01(\rR\breplicas\"\x9f\x01\n" +
+	"\breplicas\x18\x04 \x01(\rR\breplicas\"\xf2\x01\n" +
 	"\x0fPlacementPolicy\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\x12;\n" +
 	"\vconstraints\x18\x02 \x03(\v2\x19.cairn.meta.v1.ConstraintR\vconstraints\x123\n" +
-	"\aleaders\x18\x03 \x03(\v2\x19.cairn.meta.v1.ConstraintR\aleaders\"\xfa\x03\n" +
+	"\aleaders\x18\x03 \x03(\v2\x19.cairn.meta.v1.ConstraintR\aleaders\x127\n" +
+	"\x15failover_after_millis\x18\x04 \x01(\x04H\x00R\x13failoverAfterMillis\x88\x01\x01B\x18\n" +
+	"\x16_failover_after_millis\"\x9f\x04\n" +
 	"\rClusterPolicy\x12.\n" +
 	"\x13failed_after_millis\x18\x01 \x01(\x04R\x11failedAfterMillis\x125\n" +
 	"\x17failed_after_own_millis\x18\x02 \x01(\x04R\x14failedAfterOwnMillis\x122\n" +
@@ -3505,7 +3653,8 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\n" +
 	"no_balance\x18\n" +
 	" \x01(\bR\tnoBalance\x122\n" +
-	"\x15finalize_after_millis\x18\v \x01(\x04R\x13finalizeAfterMillis\"\x9a\x02\n" +
+	"\x15finalize_after_millis\x18\v \x01(\x04R\x13finalizeAfterMillis\x12#\n" +
+	"\rscatter_width\x18\f \x01(\rR\fscatterWidth\"\x9a\x02\n" +
 	"\fPolicyRecord\x12\x1f\n" +
 	"\vkeyspace_id\x18\x01 \x01(\x04R\n" +
 	"keyspaceId\x12\x1e\n" +
@@ -3585,13 +3734,14 @@ const file_api_metapb_meta_proto_rawDesc = "" +
 	"\x05first\x18\x05 \x01(\v2\x1e.cairn.meta.v1.RangeDescriptorR\x05first\x12.\n" +
 	"\x13created_unix_micros\x18\x06 \x01(\x03R\x11createdUnixMicros\x12:\n" +
 	"\vshard_group\x18\a \x01(\v2\x19.cairn.meta.v1.ShardGroupR\n" +
-	"shardGroup\"\xa2\x01\n" +
+	"shardGroup\"\xbc\x01\n" +
 	"\n" +
 	"ShardGroup\x12\x16\n" +
 	"\x06shards\x18\x01 \x01(\rR\x06shards\x12,\n" +
 	"\x04acks\x18\x02 \x01(\x0e2\x18.cairn.meta.v1.ShardAcksR\x04acks\x12\x14\n" +
 	"\x05nodes\x18\x03 \x03(\x04R\x05nodes\x128\n" +
-	"\belection\x18\x04 \x01(\x0e2\x1c.cairn.meta.v1.ShardElectionR\belection\"\xfc\x01\n" +
+	"\belection\x18\x04 \x01(\x0e2\x1c.cairn.meta.v1.ShardElectionR\belection\x12\x18\n" +
+	"\astrides\x18\x05 \x01(\rR\astrides\"\xfc\x01\n" +
 	"\rStoreIdentity\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\x04R\tclusterId\x12\x17\n" +
@@ -3675,7 +3825,7 @@ func file_api_metapb_meta_proto_rawDescGZIP() []byte {
 }
 
 var file_api_metapb_meta_proto_enumTypes = make([]protoimpl.EnumInfo, 9)
-var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_api_metapb_meta_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_api_metapb_meta_proto_goTypes = []any{
 	(ReplicaRole)(0),          // 0: cairn.meta.v1.ReplicaRole
 	(Conversion)(0),           // 1: cairn.meta.v1.Conversion
@@ -3701,25 +3851,26 @@ var file_api_metapb_meta_proto_goTypes = []any{
 	(*NodeLoad)(nil),          // 21: cairn.meta.v1.NodeLoad
 	(*HeartbeatRequest)(nil),  // 22: cairn.meta.v1.HeartbeatRequest
 	(*PeerReport)(nil),        // 23: cairn.meta.v1.PeerReport
-	(*HeartbeatResponse)(nil), // 24: cairn.meta.v1.HeartbeatResponse
-	(*NodeHealth)(nil),        // 25: cairn.meta.v1.NodeHealth
-	(*Constraint)(nil),        // 26: cairn.meta.v1.Constraint
-	(*PlacementPolicy)(nil),   // 27: cairn.meta.v1.PlacementPolicy
-	(*ClusterPolicy)(nil),     // 28: cairn.meta.v1.ClusterPolicy
-	(*PolicyRecord)(nil),      // 29: cairn.meta.v1.PolicyRecord
-	(*ShardPolicy)(nil),       // 30: cairn.meta.v1.ShardPolicy
-	(*Operation)(nil),         // 31: cairn.meta.v1.Operation
-	(*Explanation)(nil),       // 32: cairn.meta.v1.Explanation
-	(*SieveRule)(nil),         // 33: cairn.meta.v1.SieveRule
-	(*Candidate)(nil),         // 34: cairn.meta.v1.Candidate
-	(*KeyspaceRecord)(nil),    // 35: cairn.meta.v1.KeyspaceRecord
-	(*ShardGroup)(nil),        // 36: cairn.meta.v1.ShardGroup
-	(*StoreIdentity)(nil),     // 37: cairn.meta.v1.StoreIdentity
-	(*AddressBook)(nil),       // 38: cairn.meta.v1.AddressBook
-	(*NodeAddress)(nil),       // 39: cairn.meta.v1.NodeAddress
-	(*NodeReport)(nil),        // 40: cairn.meta.v1.NodeReport
-	(*Targets)(nil),           // 41: cairn.meta.v1.Targets
-	(*Rollout)(nil),           // 42: cairn.meta.v1.Rollout
+	(*Failover)(nil),          // 24: cairn.meta.v1.Failover
+	(*HeartbeatResponse)(nil), // 25: cairn.meta.v1.HeartbeatResponse
+	(*NodeHealth)(nil),        // 26: cairn.meta.v1.NodeHealth
+	(*Constraint)(nil),        // 27: cairn.meta.v1.Constraint
+	(*PlacementPolicy)(nil),   // 28: cairn.meta.v1.PlacementPolicy
+	(*ClusterPolicy)(nil),     // 29: cairn.meta.v1.ClusterPolicy
+	(*PolicyRecord)(nil),      // 30: cairn.meta.v1.PolicyRecord
+	(*ShardPolicy)(nil),       // 31: cairn.meta.v1.ShardPolicy
+	(*Operation)(nil),         // 32: cairn.meta.v1.Operation
+	(*Explanation)(nil),       // 33: cairn.meta.v1.Explanation
+	(*SieveRule)(nil),         // 34: cairn.meta.v1.SieveRule
+	(*Candidate)(nil),         // 35: cairn.meta.v1.Candidate
+	(*KeyspaceRecord)(nil),    // 36: cairn.meta.v1.KeyspaceRecord
+	(*ShardGroup)(nil),        // 37: cairn.meta.v1.ShardGroup
+	(*StoreIdentity)(nil),     // 38: cairn.meta.v1.StoreIdentity
+	(*AddressBook)(nil),       // 39: cairn.meta.v1.AddressBook
+	(*NodeAddress)(nil),       // 40: cairn.meta.v1.NodeAddress
+	(*NodeReport)(nil),        // 41: cairn.meta.v1.NodeReport
+	(*Targets)(nil),           // 42: cairn.meta.v1.Targets
+	(*Rollout)(nil),           // 43: cairn.meta.v1.Rollout
 }
 var file_api_metapb_meta_proto_depIdxs = []int32{
 	0,  // 0: cairn.meta.v1.Replica.role:type_name -> cairn.meta.v1.ReplicaRole
@@ -3738,37 +3889,39 @@ var file_api_metapb_meta_proto_depIdxs = []int32{
 	18, // 13: cairn.meta.v1.NodeRecord.agents:type_name -> cairn.meta.v1.StorageAgent
 	21, // 14: cairn.meta.v1.HeartbeatRequest.load:type_name -> cairn.meta.v1.NodeLoad
 	23, // 15: cairn.meta.v1.HeartbeatRequest.heard:type_name -> cairn.meta.v1.PeerReport
-	40, // 16: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
-	17, // 17: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
-	25, // 18: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
-	41, // 19: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
-	21, // 20: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
-	23, // 21: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
-	3,  // 22: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
-	26, // 23: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
-	26, // 24: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
-	27, // 25: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	28, // 26: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
-	30, // 27: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
-	27, // 28: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
-	4,  // 29: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
-	5,  // 30: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
-	42, // 31: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
-	10, // 32: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
-	34, // 33: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
-	33, // 34: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
-	6,  // 35: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
-	10, // 36: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
-	36, // 37: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
-	8,  // 38: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
-	7,  // 39: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
-	17, // 40: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
-	39, // 41: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
-	42, // [42:42] is the sub-list for method output_type
-	42, // [42:42] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	41, // 16: cairn.meta.v1.HeartbeatRequest.report:type_name -> cairn.meta.v1.NodeReport
+	24, // 17: cairn.meta.v1.HeartbeatRequest.failovers:type_name -> cairn.meta.v1.Failover
+	17, // 18: cairn.meta.v1.HeartbeatResponse.own:type_name -> cairn.meta.v1.NodeRecord
+	26, // 19: cairn.meta.v1.HeartbeatResponse.nodes:type_name -> cairn.meta.v1.NodeHealth
+	42, // 20: cairn.meta.v1.HeartbeatResponse.targets:type_name -> cairn.meta.v1.Targets
+	21, // 21: cairn.meta.v1.NodeHealth.load:type_name -> cairn.meta.v1.NodeLoad
+	23, // 22: cairn.meta.v1.NodeHealth.hears:type_name -> cairn.meta.v1.PeerReport
+	24, // 23: cairn.meta.v1.NodeHealth.failovers:type_name -> cairn.meta.v1.Failover
+	3,  // 24: cairn.meta.v1.Constraint.kind:type_name -> cairn.meta.v1.ConstraintKind
+	27, // 25: cairn.meta.v1.PlacementPolicy.constraints:type_name -> cairn.meta.v1.Constraint
+	27, // 26: cairn.meta.v1.PlacementPolicy.leaders:type_name -> cairn.meta.v1.Constraint
+	28, // 27: cairn.meta.v1.PolicyRecord.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	29, // 28: cairn.meta.v1.PolicyRecord.cluster:type_name -> cairn.meta.v1.ClusterPolicy
+	31, // 29: cairn.meta.v1.PolicyRecord.shards:type_name -> cairn.meta.v1.ShardPolicy
+	28, // 30: cairn.meta.v1.ShardPolicy.placement:type_name -> cairn.meta.v1.PlacementPolicy
+	4,  // 31: cairn.meta.v1.Operation.kind:type_name -> cairn.meta.v1.OperationKind
+	5,  // 32: cairn.meta.v1.Operation.state:type_name -> cairn.meta.v1.OperationState
+	43, // 33: cairn.meta.v1.Operation.rollout:type_name -> cairn.meta.v1.Rollout
+	10, // 34: cairn.meta.v1.Explanation.range:type_name -> cairn.meta.v1.RangeDescriptor
+	35, // 35: cairn.meta.v1.Explanation.candidates:type_name -> cairn.meta.v1.Candidate
+	34, // 36: cairn.meta.v1.Explanation.sieve:type_name -> cairn.meta.v1.SieveRule
+	6,  // 37: cairn.meta.v1.KeyspaceRecord.state:type_name -> cairn.meta.v1.KeyspaceState
+	10, // 38: cairn.meta.v1.KeyspaceRecord.first:type_name -> cairn.meta.v1.RangeDescriptor
+	37, // 39: cairn.meta.v1.KeyspaceRecord.shard_group:type_name -> cairn.meta.v1.ShardGroup
+	8,  // 40: cairn.meta.v1.ShardGroup.acks:type_name -> cairn.meta.v1.ShardAcks
+	7,  // 41: cairn.meta.v1.ShardGroup.election:type_name -> cairn.meta.v1.ShardElection
+	17, // 42: cairn.meta.v1.AddressBook.nodes:type_name -> cairn.meta.v1.NodeRecord
+	40, // 43: cairn.meta.v1.AddressBook.heard:type_name -> cairn.meta.v1.NodeAddress
+	44, // [44:44] is the sub-list for method output_type
+	44, // [44:44] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_api_metapb_meta_proto_init() }
@@ -3777,13 +3930,14 @@ func file_api_metapb_meta_proto_init() {
 		return
 	}
 	file_api_metapb_rollout_proto_init()
+	file_api_metapb_meta_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_api_metapb_meta_proto_rawDesc), len(file_api_metapb_meta_proto_rawDesc)),
 			NumEnums:      9,
-			NumMessages:   31,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -641,7 +641,7 @@ type GossipEntry struct {
 	Address       string                 `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"` // address of the node in this incarnation
 	Binary        string                 `protobuf:"bytes,3,opt,name=binary,proto3" json:"binary,omitempty"`   // version of the cairn binary
 	Record        *metapb.NodeRecord     `protobuf:"bytes,4,opt,name=record,proto3" json:"record,omitempty"`   // the node's record, as known to the node
-	Load          *metapb.NodeLoad       `protobuf:"bytes,5,opt,name=load,proto3" json:"load,omitempty"`
+	Load          *metapb.NodeLoad       `protobuf:"bytes,5,opt,name=load,proto3" json:"load,omitempty"`       // unused; nodes of version 0.2 set it
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

@@ -190,10 +190,12 @@ func sampleStatus() *clusterpb.StatusResponse {
 		ClusterId: 0xc1,
 		Nodes: []*clusterpb.NodeEntry{
 			{Node: first, Reachable: true, Supports: []*clusterpb.SupportEntry{
-				{Node: 2, LeftMicros: 243_100, Promised: true}, {Node: 3, LeftMicros: -7, Promised: false},
+				{Node: 2, LeftMicros: 243_100, Promised: true, RoundTripMicros: 1240},
+				{Node: 3, LeftMicros: -7, Promised: false},
 			}},
 			{Node: record(2, metapb.NodeState_NODE_STATE_JOINING), Reachable: true, Supports: []*clusterpb.SupportEntry{
-				{Node: 1, LeftMicros: 251_400, Promised: true}, {Node: 3, LeftMicros: -7, Promised: true},
+				{Node: 1, LeftMicros: 251_400, Promised: true, RoundTripMicros: 1310},
+				{Node: 3, LeftMicros: -7, Promised: true},
 			}},
 			{Node: record(3, metapb.NodeState_NODE_STATE_ACTIVE), Error: "connection refused: no process listens at the address"},
 			{Node: record(4, metapb.NodeState_NODE_STATE_REPLACED), Error: "gone"},

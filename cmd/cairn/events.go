@@ -176,7 +176,8 @@ func (p printer) events(events []*eventpb.Event) error {
 			subject = fmt.Sprintf("r%d", v.Range)
 		}
 		if v.Peer != 0 && e.Kind == eventpb.Kind_KIND_LEADER_CHANGED {
-			detail += " from " + p.nodes.name(v.Peer)
+			cause, _, _ := strings.Cut(detail, ": ") // the evidence follows
+			detail = cause + " from " + p.nodes.name(v.Peer) + detail[len(cause):]
 		}
 		if v.Address != "" {
 			v.Caller += " at " + v.Address

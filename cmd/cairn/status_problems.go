@@ -164,6 +164,9 @@ func (d *diagnosis) checkHealth() {
 		if l := n.Health.GetLoad(); l.GetDiskBytes() > 0 && l.DiskUsed*100/l.DiskBytes >= fullDiskPercent {
 			d.add("free space on it: a node with a full disk exits", "the disk of %s was %d%% full at its last heartbeat", name, l.DiskUsed*100/l.DiskBytes)
 		}
+		if problem, remedy := liveness.FrequentFailovers(n.Health); problem != "" {
+			d.add(remedy, "%s %s", name, d.names.withNames(problem))
+		}
 		if slow := n.Health.GetSlow(); slow != "" && d.reachable[n.Record.NodeId] {
 			d.add("check its disk and CPU. To take load off it: cairn node drain "+name, "%s is slow: %s", name, slow)
 		}

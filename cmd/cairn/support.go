@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"time"
 
 	"github.com/spf13/cobra"
 
@@ -15,11 +14,11 @@ import (
 func newNodeMatrix(e env) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "matrix",
-		Short: "Show the support between nodes, on which leases depend",
+		Short: "Show the round trips between nodes, and the support on which leases depend",
 		Long: `Show the support between nodes. Leases depend on it: a leader has a lease while the nodes of a majority of its range's replicas support its node.
 Each row is a supporting node, and each column a supported one:
 
-  182ms  time left on the support, according to the supported node
+  1.2ms  support, and the recent round trip of the requests for it
   yes    the row's node gives support, but the column's node did not confirm it: it did not respond, or does not receive messages
   no     no support: the row's node receives no messages from the column's node, or the disk of the column's node hangs
   ?      neither node responded
@@ -36,7 +35,7 @@ Each row is a supporting node, and each column a supported one:
 		if err := out.rows(supportPairs(resp), supportMatrix(resp, statusNames(resp))); err != nil || out.json {
 			return err
 		}
-		_, err = fmt.Fprintln(out.w, "\nA row hears and supports a column. A time is the support that is left, not a latency; no: not heard. More in --help.")
+		_, err = fmt.Fprintln(out.w, "\nA row hears and supports a column. A time is their round trip; no: not heard. More in --help.")
 		return err
 	})
 	return c
@@ -48,6 +47,8 @@ type supportPair struct {
 	Requester  uint64 `json:"requester"`
 	Promised   *bool  `json:"promised"`    // according to the supporter; null if it did not respond
 	LeftMicros *int64 `json:"left_micros"` // according to the requester; null if it did not respond
+
+	RoundTripMicros int64 `json:"round_trip_micros"` // 0 if unknown
 }
 
 // supportPairs returns the pairs of nodes that share a range and of which at least one responded.
@@ -69,6 +70,7 @@ func supportPairs(s *clusterpb.StatusResponse) []supportPair {
 		for _, e := range n.Supports {
 			find(n.Node.NodeId, e.Node).Promised = &e.Promised
 			find(e.Node, n.Node.NodeId).LeftMicros = &e.LeftMicros
+			find(e.Node, n.Node.NodeId).RoundTripMicros = e.RoundTripMicros
 		}
 	}
 	return out
@@ -101,9 +103,9 @@ func supportCell(p supportPair, known, self, answered bool) string {
 	switch {
 	case self:
 		return "-"
-	case p.LeftMicros != nil && *p.LeftMicros > 0:
-		return (time.Duration(*p.LeftMicros) * time.Microsecond).Round(time.Millisecond).String()
-	case p.Promised != nil && *p.Promised:
+	case p.LeftMicros != nil && *p.LeftMicros > 0 && p.RoundTripMicros > 0:
+		return fmt.Sprintf("%.1fms", float64(p.RoundTripMicros)/1000)
+	case p.LeftMicros != nil && *p.LeftMicros > 0, p.Promised != nil && *p.Promised:
 		return "yes"
 	case known:
 		return "no"

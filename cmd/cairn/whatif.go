@@ -24,6 +24,7 @@ type whatIfView struct {
 	Moves       uint64              `json:"moves"`
 	Bytes       uint64              `json:"bytes"`
 	Incomplete  bool                `json:"incomplete"`
+	Risk        [2]float64          `json:"risk"` // that two random failures take a quorum, before and after
 	Nodes       []nodeForecastView  `json:"nodes"`
 	Ranges      []rangeForecastView `json:"ranges"`
 }
@@ -101,6 +102,9 @@ func (p printer) forecast(resp *clusterpb.WhatIfResponse) error {
 	var b strings.Builder
 	fmt.Fprintf(&b, "\n%s would be copied (%s); %s would have no quorum, and %d would be blocked\n", plural(int(v.Moves), "replica", "replicas"), byteCount(v.Bytes),
 		plural(int(v.Unavailable), "range", "ranges"), v.Blocked)
+	v.Risk = [2]float64{resp.RiskBefore, resp.RiskAfter}
+	fmt.Fprintf(&b, "Two random failures would take some quorum in %.0f%% of the cases (now: %.0f%%)\n",
+		100*resp.RiskAfter, 100*resp.RiskBefore)
 	for i, r := range resp.Ranges { // those with a problem come first
 		v.Ranges = append(v.Ranges, rangeForecastView{r.RangeId, r.Keyspace, r.Shard, r.Adds, r.Removes, r.Leader, r.Unavailable, r.Blocked})
 		name, problem := fmt.Sprintf("r%d of %s", r.RangeId, r.Keyspace), r.Blocked

@@ -116,6 +116,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} sees frequent elections. Look for slow disks, lost packets or paused machines."
           runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#leases-and-support
+      - alert: CairnFrequentFailovers
+        expr: increase(cairn_failovers_total[10m]) > 2.5
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps replacing leaders. cairn status has the evidence; a longer failover_after may help."
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#frequent-failovers
       - alert: CairnLeasesLost
         # Each node that has restarted explains one loss.
         expr: >-

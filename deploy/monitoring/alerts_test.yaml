@@ -46,6 +46,8 @@ tests:
       - {series: 'cairn_shard_group_at_risk_copies{job="cairn-bad", group="users"}', values: 1x40}
       - {series: 'etcd_server_leader_changes_seen_total{job="cairn-ok"}', values: 0+0.2x40}
       - {series: 'etcd_server_leader_changes_seen_total{job="cairn-bad"}', values: 0+1x40}
+      - {series: 'cairn_failovers_total{job="cairn-ok"}', values: 0+0.2x40}
+      - {series: 'cairn_failovers_total{job="cairn-bad"}', values: 0+0.3x40}
       - {series: 'cairn_leases_lost_total{job="cairn-ok"}', values: 0+0.2x40}
       - {series: 'cairn_leases_lost_total{job="cairn-bad"}', values: 0+1x40}
       - {series: 'cairn_heartbeats_total{job="cairn-ok", result="unanswered"}', values: 0+1x40}
@@ -90,6 +92,7 @@ tests:
           - {labels: '{job="cairn-bad", alertname="CairnStorageFailing"}', value: 2}
           - {labels: '{job="cairn-bad", alertname="CairnFailoverAtRisk"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnLeaderChanges"}', value: 1}
+          - {labels: '{job="cairn-bad", alertname="CairnFrequentFailovers"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnLeasesLost"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnHeartbeatsUnanswered"}', value: 1}
           - {labels: '{job="cairn-bad", alertname="CairnLinkDown"}', value: 1}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -33,6 +34,7 @@ type Routes interface {
 // Client reads and writes keys. It is safe for concurrent use.
 type Client struct {
 	routes Routes
+	silent sync.Map // the endpoints whose last request got no answer
 	mu     sync.Mutex
 	conns  map[string]*grpc.ClientConn
 }
@@ -75,6 +77,9 @@ func (c *Client) Do(ctx context.Context, id shard.ID, txn *kvpb.Txn) (*kvpb.Resu
 		known := route.Epoch
 		if route = c.routes.Route(id); route.Epoch > known {
 			to, wait = route.Leader.Endpoint, true
+			if _, silent := c.silent.Load(to); silent { // the map may come from the same dead machine
+				to, next = "", slices.IndexFunc(route.Copies, func(m shard.Member) bool { return m.Endpoint == to })+1
+			}
 		}
 		if to == "" && len(route.Copies) > 0 { // another copy may know the leader before the map does
 			to, next = route.Copies[next%len(route.Copies)].Endpoint, next+1
@@ -116,7 +121,13 @@ func (c *Client) send(ctx context.Context, endpoint string, req *kvpb.DoRequest,
 	if conn == nil {
 		return nil, err
 	}
-	return kvpb.NewShardKVClient(conn).Do(ctx, req, grpc.Peer(sent))
+	resp, err := kvpb.NewShardKVClient(conn).Do(ctx, req, grpc.Peer(sent))
+	if err != nil {
+		c.silent.Store(endpoint, nil)
+	} else {
+		c.silent.Delete(endpoint)
+	}
+	return resp, err
 }
 
 func dial(endpoint string) (*grpc.ClientConn, error) {

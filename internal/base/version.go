@@ -34,6 +34,11 @@ var (
 	// VersionLeadDelays lets a shard prefer the copy that can serve first. An older node would pass the leadership back
 	// to the copy that holds most.
 	VersionLeadDelays = Version{0, 3}
+	// VersionPatience lets ranges wait for a silent leader. An older leader would step down while its followers wait.
+	VersionPatience = Version{0, 3}
+	// VersionCopysets limits the strides between the first copies of shards. An older node would derive other
+	// descriptors from the same record.
+	VersionCopysets = Version{0, 3}
 )
 
 var releaseFormat = regexp.MustCompile(`^v?([0-9]{1,9})\.([0-9]{1,9})\.[0-9]{1,9}([-+][0-9A-Za-z.+-]*)?$`)

@@ -45,8 +45,9 @@ type Config struct {
 	RoundTrip time.Duration
 	Logger    *slog.Logger
 
-	formation   round   // injected while the nodes start
-	firstChores []Chore // each runs once, as soon as some node serves
+	failoverMillis *uint64 // the policy failover_after; nil: the default
+	formation      round   // injected while the nodes start
+	firstChores    []Chore // each runs once, as soon as some node serves
 }
 
 // Cluster is a set of nodes that run as processes on this machine. Its methods are safe for concurrent use.

@@ -103,6 +103,7 @@ func machineNemeses() []Nemesis {
 		row("isolate-at-step", "F04", "isolates a node in the middle of a rare step", cut(isolated(atRareStep))),
 		row("isolate-own-leader", "F04", "isolates the leader of one of Cairn's own ranges", cut(isolated(ownLeader))),
 		row("reset-connections", "F06", "all connections of a machine break", resetConnections),
+		row("firewall-leader", "F04", "isolates the leader, and resets the connections to it as if it had died", firewall),
 		row(lateClients, "F06", "connections of clients break, and their last requests arrive late", breakLate(false)),
 		row("late-peers", "F06", "the same for the connections between nodes", breakLate(true)),
 		row("machine-clock", "F08", "a machine's clock is wrong by up to two days, until NTP sets it", setClocks(one)),
@@ -162,6 +163,15 @@ func resetConnections(_ context.Context, c *Cluster, r *base.Rand) (string, func
 	chosen := drawNodes(c, r, 1)
 	c.machines[chosen[0]].ResetConnections()
 	return "reset the connections of " + c.names(chosen), nil, nil
+}
+
+// firewall lets the other nodes replace a leader at once, while the leader itself still waits for them.
+func firewall(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
+	what, heal, err := cut(isolated(leader))(ctx, c, r)
+	for _, m := range c.machines {
+		m.ResetConnections()
+	}
+	return what + ", with resets", heal, err
 }
 
 func resetAgent(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {

@@ -70,6 +70,8 @@ func (c *Cluster) setPolicy(ctx context.Context) error {
 			p.Cluster = &metapb.ClusterPolicy{}
 		}
 		p.Cluster.FailedAfterMillis, p.Cluster.FailedAfterOwnMillis = uint64(failedAfter.Milliseconds()), uint64(failedAfter.Milliseconds())
+		p.Placement = cmp.Or(p.Placement, &metapb.PlacementPolicy{})
+		p.Placement.FailoverAfterMillis = c.config.failoverMillis
 		p.Cluster.PauseLatencyPermille = pauseLatency
 		p.Cluster.FailedSharePermille, p.Cluster.FailedTier = uint32(1000*failedShare), "none"
 		_, err = cl.SetPolicy(ctx, &clusterpb.SetPolicyRequest{Policy: p})

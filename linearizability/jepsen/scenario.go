@@ -26,10 +26,11 @@ type Scenario struct {
 	Nodes           int      `json:"nodes"`
 	Secure          bool     `json:"secure,omitempty"`
 	Database        Database `json:"database,omitempty"`
-	RoundTripMillis int64    `json:"round_trip_ms,omitempty"` // between zones
-	Flags           []string `json:"flags,omitempty"`         // of cairn start
-	Formation       Round    `json:"formation,omitzero"`      // injected while the nodes start
-	FirstChores     []string `json:"first_chores,omitempty"`  // each runs once, as soon as some node serves
+	RoundTripMillis int64    `json:"round_trip_ms,omitempty"`     // between zones
+	Flags           []string `json:"flags,omitempty"`             // of cairn start
+	FailoverMillis  *uint64  `json:"failover_after_ms,omitempty"` // nil: the default
+	Formation       Round    `json:"formation,omitzero"`          // injected while the nodes start
+	FirstChores     []string `json:"first_chores,omitempty"`      // each runs once, as soon as some node serves
 	Workloads       []string `json:"workloads"`
 	Chores          []string `json:"chores,omitempty"`
 	Rounds          []Round  `json:"rounds"`
@@ -78,6 +79,7 @@ func Draw(seed uint64, nodes int) Scenario {
 	s.Finale = append(s.Finale, s.drawChores(r, finales, 1)...)
 	s.drawRounds(r)
 	s.drawFormation(r)
+	s.FailoverMillis = oneOf(r, nil, nil, new(uint64(0)), new(uint64(r.Int63n(6000))))
 	return s
 }
 
@@ -215,13 +217,14 @@ func describeNemesis(n Nemesis) (string, []Capability) { return n.Name, n.Needs 
 // config returns the configuration of a scenario's cluster, or the reason why it is invalid.
 func (s *Scenario) config() (cfg Config, err error) {
 	cfg = Config{
-		Nodes:     s.Nodes,
-		Dir:       "/cluster",
-		Database:  s.Database,
-		Secure:    s.Secure,
-		Flags:     s.Flags,
-		RoundTrip: time.Duration(s.RoundTripMillis) * time.Millisecond,
-		formation: round{Hold: time.Duration(s.Formation.HoldMillis) * time.Millisecond},
+		Nodes:          s.Nodes,
+		Dir:            "/cluster",
+		Database:       s.Database,
+		Secure:         s.Secure,
+		Flags:          s.Flags,
+		RoundTrip:      time.Duration(s.RoundTripMillis) * time.Millisecond,
+		failoverMillis: s.FailoverMillis,
+		formation:      round{Hold: time.Duration(s.Formation.HoldMillis) * time.Millisecond},
 	}
 	for _, name := range s.Formation.Nemeses {
 		if name != wrongClocks && !slices.Contains(formationNemeses, name) {

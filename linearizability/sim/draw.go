@@ -76,6 +76,7 @@ func Draw(seed uint64, only Only) *Plan {
 	drawShards(r, p, only)
 	drawTxns(p, only)
 	drawLogFormats(p)
+	p.FailoverAfter = max(0, between(r, -2*time.Second, 2*time.Second))
 	sort.SliceStable(p.Faults, func(i, j int) bool { return p.Faults[i].At < p.Faults[j].At })
 	return p
 }
@@ -96,6 +97,9 @@ func drawLogFormats(p *Plan) {
 func (n *node) clusterVersion() base.Version {
 	if plan := n.w.plan; plan.SegmentBytes == 0 || n.w.now < plan.FinalizeAt+plan.FinalizeAt/20*time.Duration(n.i) {
 		return base.VersionFirst
+	}
+	if n.w.plan.FailoverAfter > 0 {
+		return base.VersionPatience
 	}
 	return base.VersionLogFormats
 }

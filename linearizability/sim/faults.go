@@ -353,7 +353,7 @@ var kinds = append([]kind{
 	}, nodeFault(func(in *injector, n *node, f *Fault) func() {
 		n.slow.stall(in.w.now)
 		return func() {
-			n.slow.syncStalls--
+			n.slow.resume(in.w.now)
 			if p := n.process; p != nil {
 				p.do(func() {})
 			}

@@ -72,10 +72,19 @@ func (r *rules) checkLeaderLease(p *process, id base.RangeID, leased bool) {
 // the clock error.
 const stalledDiskGrace = 2*support.SupportIdleDuration + support.SupportIdleInterval + 100*time.Millisecond
 
+// A disk that has just completed a slow sync gets time for two more of them: see support.Requester.SyncTook.
+const (
+	slowSyncMemory = 5 * time.Second
+	maxSlowSync    = 2 * time.Second
+)
+
 // checkStalledDisk checks that a node whose disk has stalled does not lead.
 func (r *rules) checkStalledDisk(p *process, id base.RangeID) {
-	s := p.n.slow
-	if s.syncStalls == 0 || r.w.now-s.stalledSince <= stalledDiskGrace {
+	s, grace := p.n.slow, stalledDiskGrace
+	if s.stalledSince-s.resumedAt < slowSyncMemory {
+		grace += 2 * min(s.lastStall, maxSlowSync)
+	}
+	if s.syncStalls == 0 || r.w.now-s.stalledSince <= grace {
 		return
 	}
 	if st, _ := p.driver.Status(id); !st.LeasePermanent { // otherwise no other node could lead

@@ -44,6 +44,7 @@ type slowness struct {
 	slowWrites              int           // number of faults that make the node report slow writes
 	factors                 []int64       // factors by which faults slow down syncs; the largest applies
 	stalledSince            time.Duration // time of the first active sync stall
+	lastStall, resumedAt    time.Duration // length and end of the previous stall
 }
 
 func (s *slowness) factor() time.Duration {
@@ -59,6 +60,12 @@ func (s *slowness) stall(now time.Duration) {
 		s.stalledSince = now
 	}
 	s.syncStalls++
+}
+
+func (s *slowness) resume(now time.Duration) {
+	if s.syncStalls--; s.syncStalls == 0 {
+		s.lastStall, s.resumedAt = now-s.stalledSince, now
+	}
 }
 
 // process is one run of a node.
@@ -132,6 +139,7 @@ func (n *node) start() {
 		SegmentBytes: w.plan.SegmentBytes, ClusterVersion: n.clusterVersion(), OnFatal: p.fatal,
 	})
 	if err == nil {
+		p.store.SetFailoverAfter(map[base.KeyspaceID]time.Duration{0: w.plan.FailoverAfter})
 		p.leaseServer = newLeaseServer(p)
 		p.addShards()
 		p.gateway, p.ranges, p.membership, p.placement = newGateway(p), newRangeController(p), newMembership(p), newPlacement(p)

@@ -58,6 +58,7 @@ func (p *process) onPeerDown(i int, incarnation base.Incarnation) {
 	if incarnation == 0 || p.n.w.nodes[i].incarnation == incarnation {
 		p.peers.down[i] = true
 		p.store.Unreachable(base.NodeID(i + 1))
+		p.store.OnRefused(base.NodeID(i + 1)) // also if the node lives, as behind a firewall
 	}
 	p.gateway.onPeerDown(base.NodeID(i+1), incarnation)
 }

@@ -22,6 +22,9 @@ type Plan struct {
 	// HibernateAfter is the idle time after which a replica hibernates; 0 means the product's default.
 	HibernateAfter time.Duration `json:"ColdAfter"`
 
+	// FailoverAfter is how long ranges wait for a silent leader, once the cluster version is finalized.
+	FailoverAfter time.Duration `json:",omitempty"`
+
 	// SingleReplica starts the clients' ranges with one replica, as in a new cluster. Faults that move a range give it three.
 	SingleReplica bool `json:"Alone,omitempty"`
 

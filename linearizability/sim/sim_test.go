@@ -112,6 +112,10 @@ func TestOrphanedReplicaIsRemoved(t *testing.T) {
 		st, _ := l.process.driver.Status(r.id)
 		return len(st.Descriptor.Replicas) == 3 && w.published(st.Descriptor)
 	})
+	for _, n := range w.nodes[1:] { // a former leader would tell the replica of its removal
+		n.crash(0)
+		n.start()
+	}
 	away.start()
 	for i := range w.nodes[1:] {
 		w.net.mend(0, i+1, classRaft, classControl, classBulk)

@@ -177,7 +177,7 @@ func crashAfterConfirm(in *injector, _ *Fault, left, right *rangeInfo) (*mergeHo
 		if over = true; stalled == nil {
 			return
 		}
-		stalled.slow.syncStalls--
+		stalled.slow.resume(stalled.w.now)
 		if p := stalled.process; p != nil {
 			if p.crashPoint == afterConfirm {
 				p.crashPoint = ""

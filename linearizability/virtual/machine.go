@@ -17,9 +17,12 @@ const machineVariable = "VIRTUAL_MACHINE"
 type Machine struct {
 	Name string
 	IP   netip.Addr
+	// CPUs is the number of cores that new processes see. It is drawn at random.
+	CPUs int
+	// SentSegments and SentBytes count what it has sent over TCP, without headers and retransmissions.
+	SentSegments, SentBytes int
 
 	k      *kernel
-	cpus   int
 	booted time.Time
 	off    bool // it has lost its power, and no process was started since
 	disk   disk
@@ -32,7 +35,7 @@ type Machine struct {
 }
 
 func (k *kernel) addMachine(name string, ip netip.Addr) *Machine {
-	m := &Machine{Name: name, IP: ip, k: k, cpus: oneOf(1, 2, 4), links: make(map[*Machine]*Link)}
+	m := &Machine{Name: name, IP: ip, k: k, CPUs: oneOf(1, 2, 4), links: make(map[*Machine]*Link)}
 	m.booted = time.Now().Add(-rand.N(1000 * time.Hour))
 	k.machines = append(k.machines, m)
 	k.hosts.data = fmt.Appendf(k.hosts.data, "%s %s\n", ip, name)
@@ -98,6 +101,19 @@ func (m *Machine) ResetConnections() {
 			m.k.afterFunc(keepAliveTimeout, func() { s.send(segment{kind: rst}) })
 		}
 	}
+}
+
+// Connections returns the number of the machine's open TCP connections, in either direction.
+func (m *Machine) Connections() (n int) {
+	for _, d := range m.k.descriptors {
+		if d == nil || d.owner.machine != m {
+			continue
+		}
+		if s, ok := d.stream.(*socket); ok && s.connected && s.family == unix.AF_INET {
+			n++
+		}
+	}
+	return n
 }
 
 // ResetUnixConnections breaks the connections that processes of the machine have opened to Unix sockets. The other ends

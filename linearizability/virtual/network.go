@@ -101,6 +101,8 @@ func (s *socket) send(seg segment) {
 		l.busyUntil = l.busyUntil.Add(time.Duration(int64(len(seg.payload)) * int64(time.Second) / l.BytesPerSecond))
 		now = l.busyUntil
 	}
+	s.machine.SentSegments++
+	s.machine.SentBytes += len(seg.payload)
 	delay := minDelay + l.Delay + rand.N(l.Jitter+k.timing.jitter)
 	for again := minRetransmission; l.Loss > 0 && again < maxRetransmission && rand.Int64N(100) < l.Loss; again *= 2 {
 		delay += again

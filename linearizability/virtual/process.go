@@ -72,7 +72,7 @@ func processCalls() map[uintptr]systemCall {
 
 func (k *kernel) newProcess(m *Machine) *process {
 	p := &process{machine: m, dir: "/", ended: make(chan struct{})}
-	p.ID, p.CPUs, p.ClockNanos = len(k.processes), m.cpus, int64(m.clockError)
+	p.ID, p.CPUs, p.ClockNanos = len(k.processes), m.CPUs, int64(m.clockError)
 	k.processes = append(k.processes, p)
 	return p
 }

@@ -121,11 +121,12 @@ func (l *Lender) Next(now base.Instant, s raftgroup.Supports) (req *agentpb.Lend
 		if c.valid {
 			deadline = min(deadline, until)
 		} else {
-			period = minLoan // the lease either recovers or ends soon
+			period = minLoan // the lease either recovers or ends
 		}
 	}
 	l.number++
 	req = &agentpb.LendRequest{Number: l.number, Until: uint64(deadline), Changes: l.changes()}
+	req.Leading = len(l.loans) > 0
 	l.last, l.until = deadline, max(l.until, deadline)
 	return req, now.Add(min(period, deadline.Sub(now)) / renewals)
 }

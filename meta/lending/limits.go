@@ -12,6 +12,7 @@ const (
 	minLoan = 60 * time.Millisecond
 	// renewals is the number of renewals per loan period, which leaves two thirds of it for delays.
 	renewals = 3
-	// Timeout is the time after which an agent that does not answer is detached, and other nodes take over its shards.
+	// Timeout, plus failover_after, is the time after which an agent that does not answer is detached, and
+	// other nodes take over its shards.
 	Timeout = time.Second
 )

@@ -15,11 +15,12 @@ import (
 func (t *Table) Health(now base.Instant) []*metapb.NodeHealth {
 	out := make([]*metapb.NodeHealth, 0, len(t.nodes))
 	members, well := t.count(now)
+	failovers := t.failovers(now)
 	for _, id := range slices.Sorted(maps.Keys(t.nodes)) {
 		n := t.nodes[id]
 		h := &metapb.NodeHealth{
 			NodeId: id, HeardMicros: -1, Reporters: n.reports.reporters, Supporters: n.reports.supporters,
-			Load: n.beat.GetLoad(), Hears: n.beat.GetHeard(), Slow: n.slow.reason(now),
+			Load: n.beat.GetLoad(), Hears: n.beat.GetHeard(), Slow: n.slow.reason(now), Failovers: failovers[id],
 		}
 		if n.beat != nil {
 			h.HeardMicros = now.Sub(n.heard).Microseconds()
@@ -32,6 +33,9 @@ func (t *Table) Health(now base.Instant) []*metapb.NodeHealth {
 	}
 	return out
 }
+
+// HasProblem reports whether all nodes need to know a node's health, and not only schedulers and operators.
+func HasProblem(h *metapb.NodeHealth) bool { return h.SuspectedMicros > 0 || h.Slow != "" }
 
 // why explains the node's state.
 func (t *Table) why(now base.Instant, n *node, members, well int) string {

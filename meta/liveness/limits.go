@@ -20,6 +20,16 @@ const (
 	slowAfter  = 15 * time.Second
 	slowClear  = 30 * time.Second
 
+	// FailoverMemory is how long a failover counts against a node. Reports that are less than SameFailover apart are
+	// about the same one. frequentFailovers of them are a problem: one is an accident, and two may be its repair.
+	FailoverMemory    = 10 * time.Minute
+	SameFailover      = 5 * time.Second
+	frequentFailovers = 3
+	// steadyAfter is how long a node gets no leaders back after a failover: more than a restart takes. It doubles up to
+	// steadyDoublings times, to about half of FailoverMemory.
+	steadyAfter     = 10 * time.Second
+	steadyDoublings = 5
+
 	// clockTolerance is the offset of a wall clock that is neither corrected nor reported.
 	clockTolerance = 5 * time.Second
 )

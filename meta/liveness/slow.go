@@ -16,13 +16,14 @@ import (
 
 // measures are the values that are compared, each with a floor below which no node is slow.
 var measures = [...]struct {
-	of     func(*metapb.NodeLoad) int64
-	floor  time.Duration
-	format string
+	of         func(*metapb.NodeLoad) int64
+	floor      time.Duration
+	roundTrips time.Duration // to the farthest peer, which raise the floor
+	format     string
 }{
-	{(*metapb.NodeLoad).GetSyncMicros, slowSync, "disk syncs take %s"},
-	{(*metapb.NodeLoad).GetPutMicros, slowPut, "writes that it leads take %s"},
-	{(*metapb.NodeLoad).GetLateMicros, slowLate, "timers fire %s late"},
+	{(*metapb.NodeLoad).GetSyncMicros, slowSync, 0, "disk syncs take %s"},
+	{(*metapb.NodeLoad).GetPutMicros, slowPut, 4, "writes that it leads take %s"},
+	{(*metapb.NodeLoad).GetLateMicros, slowLate, 0, "timers fire %s late"},
 }
 
 // slowness is the state of a node for each measure.
@@ -69,10 +70,18 @@ func (t *Table) updateSlow(now base.Instant) {
 				n.slow[i] = measurement{over: base.Never, under: base.Never}
 			case t.fresh(now, n) && n.beat.Load != nil && len(values) > 1:
 				value := m.of(n.beat.Load)
-				n.slow[i].look(now, value, medianOfOthers(values, value), m.floor)
+				n.slow[i].look(now, value, medianOfOthers(values, value), m.floor+m.roundTrips*n.farthest())
 			}
 		}
 	}
+}
+
+// farthest returns the round trip to the node's farthest peer.
+func (n *node) farthest() (d time.Duration) {
+	for _, peer := range n.beat.Heard {
+		d = max(d, time.Duration(peer.DistanceMicros)*time.Microsecond)
+	}
+	return d
 }
 
 // medianOfOthers returns the lower median of the sorted values, without one that equals value.

@@ -35,6 +35,7 @@ func Keys() []Key {
 		number("replicas", "voters of each range", 1, base.MaxVoters, true, func(p *metapb.PolicyRecord) *uint32 { return &placementOf(p).Replicas }),
 		constraints("constraints", "constraints on the nodes of replicas", func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Constraints }),
 		constraints("leaders", "preferred nodes for leaders; the first entry that a voter satisfies applies", func(p *metapb.PolicyRecord) *[]*metapb.Constraint { return &placementOf(p).Leaders }),
+		failoverAfterKey(),
 		duration("failed_after", "how long a node stays suspect before its replicas are replaced", func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterMillis }),
 		duration("failed_after_own", "the same, for Cairn's own ranges: root, meta, sys", func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FailedAfterOwnMillis }),
 		share("failed_share", "if more nodes than this fail together, no replica is replaced; above half of it, slowly", 10, 1000, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).FailedSharePermille }),
@@ -44,6 +45,8 @@ func Keys() []Key {
 		size("snapshot_rate", "snapshot bytes that a node sends per second", func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).SnapshotBytesPerSecond }),
 		share("pause_latency", "moves pause while writes on a node take longer than this, relative to normal", 1000, 100_000, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).PauseLatencyPermille }),
 		share("imbalance", "deviation from the mean from which replicas are moved for balance", 5, 1000, func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ImbalancePermille }),
+		number("scatter_width", "number of nodes with which a node should share ranges at most", 8, 10_000, false,
+			func(p *metapb.PolicyRecord) *uint32 { return &clusterOf(p).ScatterWidth }),
 		onOff("balance", "whether replicas are moved for balance", func(p *metapb.PolicyRecord) *bool { return &clusterOf(p).NoBalance }),
 		duration("finalize_after", "how long all nodes run a new version before it is finalized; unset: until cairn upgrade finalize", func(p *metapb.PolicyRecord) *uint64 { return &clusterOf(p).FinalizeAfterMillis }),
 	}
@@ -172,6 +175,39 @@ func duration(name, about string, at func(*metapb.PolicyRecord) *uint64) Key {
 		}
 		return uint64(d.Milliseconds()), nil
 	})
+}
+
+// failoverAfterKey is the only key for which 0 is a value, and not the default.
+func failoverAfterKey() Key {
+	return Key{
+		Name: "failover_after",
+		About: fmt.Sprintf("how long a silent leader is waited for; unset: %s for PostgreSQL, otherwise %s",
+			serverFailoverAfter, defaultFailoverAfter),
+		Takes: "a time such as 0, 500ms or 10s",
+		Own:   true,
+		low:   "0",
+		high:  shortDuration(maxFailoverAfter),
+		num:   func(p *metapb.PolicyRecord) uint64 { return p.GetPlacement().GetFailoverAfterMillis() },
+		Get: func(p *metapb.PolicyRecord) string {
+			if n := view(p).Placement.FailoverAfterMillis; n != nil {
+				return shortDuration(time.Duration(*n) * time.Millisecond)
+			}
+			return unset
+		},
+		set: func(p *metapb.PolicyRecord, value string) error {
+			switch d, err := time.ParseDuration(value); {
+			case value == unset:
+				placementOf(p).FailoverAfterMillis = nil
+			case err != nil:
+				return errors.New("it is not a time")
+			case d < 0:
+				return errors.New("it must not be negative")
+			default:
+				placementOf(p).FailoverAfterMillis = new(millis(d))
+			}
+			return nil
+		},
+	}
 }
 
 // shortDuration omits trailing zero units: 5m, not 5m0s.

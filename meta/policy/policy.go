@@ -26,6 +26,8 @@ func Cluster(stored *metapb.PolicyRecord) *metapb.PolicyRecord {
 	full := scheduler.Policies([]*metapb.PolicyRecord{p})
 	c := p.Cluster
 	p.Placement.Replicas = uint32(full.Default.Replicas)
+	p.Placement.FailoverAfterMillis = new(millis(FailoverAfter(nil, stored, false)))
+	c.ScatterWidth = uint32(full.ScatterWidth)
 	c.FailedAfterMillis = millis(full.Default.FailedAfter)
 	c.FailedAfterOwnMillis = millis(full.Keyspaces[base.KeyspaceMeta].FailedAfter)
 	c.FailedSharePermille, c.FailedTier = uint32(math.Round(full.FailedShare*1000)), full.FailedTier
@@ -41,7 +43,23 @@ func Keyspace(ks base.KeyspaceID, stored, cluster *metapb.PolicyRecord) *metapb.
 	p := withParts(stored, ks)
 	full := scheduler.Policies([]*metapb.PolicyRecord{p, withParts(cluster, 0)}).Keyspaces[ks]
 	p.Placement.Replicas, p.Placement.Constraints, p.Placement.Leaders = uint32(full.Replicas), constraintsToProto(full.Constraints), constraintsToProto(full.Leaders)
+	// The default of a shard group depends on its storage, which only its nodes know.
+	if limit := FailoverAfter(stored, cluster, false); !ks.Managed() || limit == FailoverAfter(stored, cluster, true) {
+		p.Placement.FailoverAfterMillis = new(millis(limit))
+	}
 	return p
+}
+
+// FailoverAfter returns how long the ranges of a keyspace wait for a silent leader. Both records may be nil.
+// runsServers reports that the keyspace is a shard group whose storage is a shard.Supervisor.
+func FailoverAfter(stored, cluster *metapb.PolicyRecord, runsServers bool) time.Duration {
+	switch set := cmp.Or(view(stored).Placement.FailoverAfterMillis, view(cluster).Placement.FailoverAfterMillis); {
+	case set != nil:
+		return time.Duration(min(*set, millis(maxFailoverAfter))) * time.Millisecond
+	case runsServers:
+		return serverFailoverAfter
+	}
+	return defaultFailoverAfter
 }
 
 // withParts returns a copy of a record with no part missing. stored may be nil.

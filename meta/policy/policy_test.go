@@ -135,7 +135,9 @@ func TestPoliciesAreInherited(t *testing.T) {
 	if s := got.Keyspaces[base.KeyspaceRoot]; s.Replicas != allocator.DefaultPolicy().Keyspaces[base.KeyspaceRoot].Replicas || s.FailedAfter != allocator.DefaultPolicy().Keyspaces[base.KeyspaceMeta].FailedAfter {
 		t.Errorf("policy of root: got %+v", s)
 	}
-	if none := scheduler.Policies(nil); !reflect.DeepEqual(none, allocator.DefaultPolicy()) {
+	defaults := allocator.DefaultPolicy()
+	defaults.ScatterWidth = 12
+	if none := scheduler.Policies(nil); !reflect.DeepEqual(none, defaults) {
 		t.Errorf("policy without records: got %+v", none)
 	}
 }

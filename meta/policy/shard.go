@@ -33,6 +33,13 @@ func WithShard(group *metapb.PolicyRecord, s *metapb.ShardPolicy) (*metapb.Polic
 	if s.Placement.GetReplicas() != 0 {
 		return nil, &base.Refused{For: base.RefusedMalformed, Reason: "all shards of a group have the same number of replicas", Instead: "set it with --keyspace " + group.ShardGroup}
 	}
+	if s.Placement != nil && s.Placement.FailoverAfterMillis != nil {
+		return nil, &base.Refused{
+			For:     base.RefusedMalformed,
+			Reason:  "all shards of a group have the same failover_after",
+			Instead: "set it with --keyspace " + group.ShardGroup,
+		}
+	}
 	p := proto.CloneOf(group)
 	i, ok := findShard(p, s.Shard)
 	if ok {

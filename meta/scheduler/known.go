@@ -14,6 +14,7 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/operation"
 )
 
@@ -223,6 +224,7 @@ func (s *Scheduler) updateNode(id base.NodeID) {
 		Suspected: time.Duration(max(n.health.GetSuspectedMicros(), 0)) * time.Microsecond, Slow: n.health.GetSlow(), Overloaded: s.busyThreshold.of(load),
 		Weight: weight(n.record.DiskBytes, s.medianCapacity.disk), LeadWeight: weight(uint64(n.record.Cpus), s.medianCapacity.cpus),
 		DiskBytes: int64(cmp.Or(load.GetDiskBytes(), n.record.DiskBytes)), DiskUsed: int64(load.GetDiskUsed()),
+		Unsteady: liveness.IsUnsteady(n.health), Distances: distances(n.view.Distances, n.health),
 	}
 	v.LeadWeight = min(v.LeadWeight, 2*v.Weight) // a node can lead only what it holds
 	switch {
@@ -264,7 +266,30 @@ func equal(a, b allocator.Node) bool {
 	near := func(x, y, of int64) bool { return x-y <= of/100 && y-x <= of/100 }
 	return slices.Equal(a.Locality, b.Locality) && slices.Equal(a.Attributes, b.Attributes) && a.State == b.State && a.Cordoned == b.Cordoned &&
 		a.Draining == b.Draining && a.Suspected == b.Suspected && a.Slow == b.Slow && a.SlowFor == b.SlowFor && a.Overloaded == b.Overloaded && a.Weight == b.Weight && a.LeadWeight == b.LeadWeight &&
-		a.OverloadLasts == b.OverloadLasts && a.DiskBytes == b.DiskBytes && near(a.DiskUsed, b.DiskUsed, a.DiskBytes)
+		a.OverloadLasts == b.OverloadLasts && a.DiskBytes == b.DiskBytes && near(a.DiskUsed, b.DiskUsed, a.DiskBytes) &&
+		a.Unsteady == b.Unsteady && maps.Equal(a.Distances, b.Distances)
+}
+
+// distances returns the round trips that a node reports, without those within a site. It keeps a known value unless the
+// new one differs by more than noise, because each change makes the planner look at all ranges of the node.
+func distances(known map[base.NodeID]time.Duration, h *metapb.NodeHealth) (out map[base.NodeID]time.Duration) {
+	if len(h.GetHears()) == 0 { // a new leader of `sys` has not heard from it yet
+		return known
+	}
+	for _, peer := range h.Hears {
+		id, d := base.NodeID(peer.NodeId), (time.Duration(peer.DistanceMicros) * time.Microsecond).Round(time.Millisecond)
+		if (d - known[id]).Abs() <= known[id]/10+distanceNoise {
+			d = known[id]
+		}
+		if d == 0 {
+			continue
+		}
+		if out == nil {
+			out = make(map[base.NodeID]time.Duration)
+		}
+		out[id] = d
+	}
+	return out
 }
 
 func state(s metapb.NodeState) allocator.NodeState {

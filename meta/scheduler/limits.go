@@ -8,6 +8,11 @@ import (
 
 // Limits, sizes and intervals, each with its reason.
 const (
+	// distanceNoise is the round trip, or the change of one, that is not worth moving a leader for.
+	distanceNoise = time.Millisecond
+	// defaultScatterWidth lets twelve nodes share the repair of one, and keeps the probability that two failures among
+	// a hundred nodes take a quorum at about 12 %.
+	defaultScatterWidth = 12
 	// loadRises is the time after which a new leader's measurement has nearly reached the real rate, to within 1/16.
 	loadRises = 4 * load.LoadHalfLife
 	// The load of shards is steady if it changes by at most shardLoadSteady during shardLoadWindow, which spans two reports of each node. After

@@ -1,6 +1,7 @@
 package scheduler
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"time"
@@ -27,6 +28,7 @@ func Policies(records []*metapb.PolicyRecord) allocator.Policy {
 		MovesPerNode: int(c.GetMovesPerNode()), Moves: int(c.GetMoves()), Imbalance: float64(c.GetImbalancePermille()) / 1000, NoBalance: c.GetNoBalance(),
 		FailedShare: float64(c.GetFailedSharePermille()) / 1000, FailedTier: c.GetFailedTier(), Keyspaces: make(map[base.KeyspaceID]allocator.Placement),
 	}
+	p.ScatterWidth = int(cmp.Or(c.GetScatterWidth(), defaultScatterWidth))
 	p.Default.FailedAfter = millis(c.GetFailedAfterMillis())
 	place(&p.Default, cluster.GetPlacement())
 	for id := base.KeyspaceRoot; id <= base.KeyspaceSys; id++ {

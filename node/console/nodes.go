@@ -50,6 +50,7 @@ func (s *sample) describeNode(r *metapb.NodeRecord, h *metapb.NodeHealth) nodeEn
 		State: enumName("NODE_STATE_", r.State), Cordoned: r.Cordoned, Draining: r.Draining, Slow: h.GetSlow() != "",
 		Down: r.State == metapb.NodeState_NODE_STATE_SUSPECT || r.State == metapb.NodeState_NODE_STATE_FAILED || h.GetSuspectedMicros() > 0,
 	}
+	n.Failovers, n.Remedy = liveness.FrequentFailovers(h)
 	for _, tier := range r.Locality {
 		n.Locality = append(n.Locality, tier.Key+"="+tier.Value)
 	}

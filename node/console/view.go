@@ -40,6 +40,9 @@ type nodeEntry struct {
 	Unreachable  string  `json:"unreachable,omitempty"` // why it has not answered the survey, if it is down
 	ClockSeconds float64 `json:"clock,omitempty"`       // how far its clock is ahead, if that is wrong; two significant digits
 
+	Failovers string `json:"failovers,omitempty"` // describes them, if they are frequent
+	Remedy    string `json:"remedy,omitempty"`    // for those
+
 	Problem   string          `json:"problem,omitempty"` // of its database
 	Documents []documentState `json:"documents,omitempty"`
 }

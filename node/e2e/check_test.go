@@ -228,8 +228,11 @@ func TestDropInUse(t *testing.T) {
 		t.Errorf("after the drop: exit %d, %+v", code, found)
 	}
 	c.cairn("keyspace", "create", "shards", "--single")
-	got, err := c.client(bound...).Get(t.Context(), "", clientv3.WithPrefix())
-	if err != nil || got.Count != 0 {
-		t.Errorf("a new keyspace of the old name has %v, %v", got, err)
-	}
+	c.eventually(3*time.Second, func() error { // a node resolves a name again after two seconds
+		got, err := c.client(bound...).Get(t.Context(), "", clientv3.WithPrefix())
+		if err == nil && got.Count != 0 {
+			t.Errorf("a new keyspace of the old name has %v", got)
+		}
+		return err
+	})
 }

@@ -229,6 +229,7 @@ func refusals(t *testing.T, ctx context.Context, cl *client.Client, kv client.KV
 // A client that knows how things were before a cut, a merge, or before the keyspace was dropped and made anew finds out silently.
 func stale(t *testing.T, ctx context.Context, c *cluster) {
 	c.cut(ctx, "old")
+	c.wantOutput("exit 0", "policy set balance=off") // a leader that moves would make the routes stale again
 	cl := c.goClient()
 	kv := cl.Keyspace("old")
 	put := func(value string) {

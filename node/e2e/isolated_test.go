@@ -27,9 +27,7 @@ type machines map[*proc]*virtual.Machine
 // startOnMachines starts a cluster of n nodes, each on its own machine.
 func startOnMachines(t *testing.T, n int) (*cluster, machines) {
 	t.Helper()
-	if world == nil {
-		t.Skip("needs simulated machines: run TestInVirtualTime/" + t.Name())
-	}
+	needMachines(t)
 	c, all := &cluster{t: t}, machines{}
 	for i := range n {
 		m := world.AddMachine(fmt.Sprint("node", i+1), netip.AddrFrom4([4]byte{10, 0, 0, byte(i + 1)}))

@@ -32,6 +32,7 @@ var needReal = map[string]string{
 	"TestNodeOutlivesTheReaderOfItsLog":             "SIGPIPE",
 	"TestNodeSurvivesHangup":                        "the signals of Linux",
 	"TestNodeWithFullLogPipe":                       "a pipe of Linux",
+	"TestOverloadDoesNotSustainItself":              "a shortage of CPU",
 	"TestReleasedClusterKeepsWorking":               "the last release",
 	"TestReleasedCommandsExist":                     "the last release",
 	"TestReleasedRoutesExist":                       "the last release",
@@ -86,7 +87,7 @@ func runInRealTime(m *testing.M) (code int, err error) {
 
 // runInVirtualTime runs the selected test as the first process of a simulation, which writes its log to descriptor 3.
 func runInVirtualTime(m *testing.M) (code int, err error) {
-	go virtual.EnforceLimits(1)
+	go virtual.EnforceLimits(int64(1 + *scaleNodes/10))
 	err = virtual.Run(*seed, os.NewFile(3, "log"), func(w *virtual.World) {
 		w.Calm()
 		world, binary = w, filepath.Join(virtual.BinDir, "cairn")
@@ -123,12 +124,14 @@ func TestInVirtualTime(t *testing.T) {
 			mustDo(t, err)
 			defer log.Close()
 			args := []string{"-test.v", "-test.run", "^" + name + "$", fmt.Sprint("-seed=", *seed)}
+			args = append(args, fmt.Sprint("-nodes=", *scaleNodes))
 			cmd := exec.CommandContext(t.Context(), tests, args...)
 			cmd.Env, cmd.ExtraFiles = virtual.Environ(), []*os.File{log}
 			out, err := cmd.CombinedOutput()
 			if err != nil || !strings.Contains(string(out), "--- PASS: "+name) {
 				t.Fatalf("seed %d: %v\n%s\nThe log of all processes is %s", *seed, err, out, log.Name())
 			}
+			t.Logf("%s", out)
 			mustDo(t, os.Remove(log.Name()))
 		})
 	}

@@ -365,3 +365,18 @@ func TestSmallNeighboursMerge(t *testing.T) {
 		t.Errorf("it holds %v, %v", resp, err)
 	}
 }
+
+// The merge first tries to follow the left range to a dead node. It must notice when that range is repaired.
+func TestMergeOutlastsRepairOfNeighbor(t *testing.T) {
+	c := startCluster(t, 4)
+	c.awaitOutput(`(?s)(active.*){4}`, "status")
+	c.cairn("policy", "set", "balance=off", "failed_after=5s", "failed_share=100%")
+	c.cairn("keyspace", "create", "two", "--sharded")
+	c.cairn("range", "split", "--keyspace", "two", "--key", "m")
+	c.cairn("range", "move", "--range", "r100", "--to", "n1,n2,n4", "--wait")
+	c.cairn("range", "move", "--range", "r101", "--to", "n1,n2,n3", "--wait")
+	s, err := c.status(c.procs[0])
+	mustDo(t, err)
+	c.procs[slices.Index(c.endpoints(), s.Nodes[3].Address)].kill()
+	c.cairn("range", "merge", "--keyspace", "two", "--key", "a")
+}

@@ -43,7 +43,7 @@ type GossipConfig struct {
 	Seed   uint64
 	Logger *slog.Logger
 
-	Interval, Hurry, Silence, LoadInterval time.Duration
+	Interval, Hurry, Silence time.Duration
 }
 
 // EnsureDefaults sets fields that are zero.
@@ -51,7 +51,6 @@ func (c *GossipConfig) EnsureDefaults() {
 	c.Interval = cmp.Or(c.Interval, gossipInterval)
 	c.Hurry = cmp.Or(c.Hurry, gossipHurry)
 	c.Silence = cmp.Or(c.Silence, gossipSilence)
-	c.LoadInterval = cmp.Or(c.LoadInterval, gossipLoadInterval)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
@@ -69,7 +68,7 @@ func (c *GossipConfig) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Gossip spreads what each node reports about itself: its address, its version, its record, its load. It uses the support class of the
+// Gossip spreads what each node reports about itself: its address, its version and its record. It uses the support class of the
 // transport, a few hundred bytes now and then, also between nodes that share no range, and while no range has a leader. So once one node knows the
 // address of another, soon all do, wherever that node has moved.
 //
@@ -90,7 +89,7 @@ func (c *GossipConfig) Validate() error {
 // news reaches all nodes in as many steps. If one of those cannot be reached, it picks a random node that it knows instead. It answers every sender.
 // If it reaches no node, or hears nothing, it calls GossipHost.Seek to look for addresses elsewhere.
 //
-// Correctness does not depend on gossip: loads are hints, records are ordered by their own generation (the node registry), and a connection verifies
+// Correctness does not depend on gossip: records are ordered by their own generation (the node registry), and a connection verifies
 // that the intended node is at an address. Gossip of other clusters does not arrive, because the transport rejects their nodes.
 //
 // One goroutine sends and receives the frames. All methods may be called from any goroutine, and only Stop blocks.
@@ -102,13 +101,11 @@ type Gossip struct {
 
 	mu    sync.Mutex
 	state *state
-	load  *metapb.NodeLoad // as last set
 
 	// These fields belong to the goroutine.
-	rand   *base.Rand
-	heard  time.Time // time of the last frame, or of the last call of Seek
-	loaded time.Time // time of the last report of the load
-	seeks  chan struct{}
+	rand  *base.Rand
+	heard time.Time // time of the last frame, or of the last call of Seek
+	seeks chan struct{}
 
 	ctx    context.Context
 	cancel context.CancelFunc
@@ -169,20 +166,6 @@ func (g *Gossip) Handle(from base.NodeID, frame *rangepb.Gossip) error {
 	return nil
 }
 
-// SetLoad sets the load of this node. It may be called often. l must not be modified afterwards.
-func (g *Gossip) SetLoad(l *metapb.NodeLoad) {
-	g.mu.Lock()
-	g.load = l
-	g.mu.Unlock()
-}
-
-// Loads returns the last reported load of each node, including this one. They must not be modified.
-func (g *Gossip) Loads() map[base.NodeID]*metapb.NodeLoad {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	return g.state.loads()
-}
-
 func (g *Gossip) run() {
 	g.heard = time.Now()
 	timer := time.NewTimer(0)
@@ -218,12 +201,8 @@ func (g *Gossip) refresh() (urgent bool) {
 			g.state.forget(base.NodeID(r.NodeId))
 		}
 	}
-	load := g.state.own.Load
-	if now := time.Now(); now.Sub(g.loaded) >= g.cfg.LoadInterval && loadDiffers(load, g.load) {
-		load, g.loaded = g.load, now
-	}
 	g.state.updateOwn(func(e *rangepb.GossipEntry) {
-		e.Address, e.Binary, e.Record, e.Load = g.cfg.Address, g.cfg.Version, record, load
+		e.Address, e.Binary, e.Record = g.cfg.Address, g.cfg.Version, record
 		if proto.Size(e) > gossipEntryBytes-versionBytes {
 			e.Record = nil // its address matters more, and `sys` has the record
 		}

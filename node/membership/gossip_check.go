@@ -1,9 +1,7 @@
 package membership
 
 import (
-	"errors"
 	"fmt"
-	"math"
 
 	"google.golang.org/protobuf/proto"
 
@@ -60,9 +58,6 @@ func checkEntry(e *rangepb.GossipEntry) error {
 	}
 	if r := e.Record; r != nil && base.NodeID(r.NodeId) != id {
 		return fmt.Errorf("entry of %s: contains the record of %s", id, base.NodeID(r.NodeId))
-	}
-	if rate := e.Load.GetRequestsPerSecond(); !(rate >= 0) || math.IsInf(rate, 0) {
-		return errors.New("invalid load")
 	}
 	return nil
 }

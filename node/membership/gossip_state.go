@@ -9,7 +9,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -207,15 +206,4 @@ func digest(v *rangepb.GossipVersion) uint64 {
 	r = base.NewRand(r.Uint64() ^ v.Incarnation)
 	r = base.NewRand(r.Uint64() ^ v.Seq)
 	return r.Uint64()
-}
-
-// loads returns the last reported load of each node.
-func (s *state) loads() map[base.NodeID]*metapb.NodeLoad {
-	out := make(map[base.NodeID]*metapb.NodeLoad, len(s.entries))
-	for id, e := range s.entries {
-		if e.Load != nil {
-			out[id] = e.Load
-		}
-	}
-	return out
 }

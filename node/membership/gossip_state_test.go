@@ -270,33 +270,3 @@ func TestPartnersReachAllNodes(t *testing.T) {
 		}
 	}
 }
-
-func TestLoadDiffers(t *testing.T) {
-	load := func(change func(*metapb.NodeLoad)) *metapb.NodeLoad {
-		l := &metapb.NodeLoad{Replicas: 4, Leaders: 2, Bytes: 1 << 30, DiskUsed: 1 << 33, DiskBytes: 1 << 40, RequestsPerSecond: 1000, CpuPermille: 400, SyncMicros: 2000}
-		change(l)
-		return l
-	}
-	still := load(func(*metapb.NodeLoad) {})
-	for _, c := range []struct {
-		name string
-		l    *metapb.NodeLoad
-		want bool
-	}{
-		{"the same", load(func(*metapb.NodeLoad) {}), false},
-		{"none", nil, true},
-		{"one more replica", load(func(l *metapb.NodeLoad) { l.Replicas++ }), true},
-		{"a few requests more", load(func(l *metapb.NodeLoad) { l.RequestsPerSecond += 50 }), false},
-		{"many more requests", load(func(l *metapb.NodeLoad) { l.RequestsPerSecond *= 2 }), true},
-		{"slightly slower disk", load(func(l *metapb.NodeLoad) { l.SyncMicros = 5000 }), false},
-		{"slow disk", load(func(l *metapb.NodeLoad) { l.SyncMicros = 50_000 }), true},
-		{"higher CPU usage", load(func(l *metapb.NodeLoad) { l.CpuPermille = 600 }), true},
-	} {
-		if got := loadDiffers(still, c.l); got != c.want {
-			t.Errorf("%s: got %t, want %t", c.name, got, c.want)
-		}
-		if got := loadDiffers(c.l, still); got != c.want {
-			t.Errorf("%s, with exchanged arguments: got %t, want %t", c.name, got, c.want)
-		}
-	}
-}

@@ -53,7 +53,7 @@ func newMember(t *testing.T, cluster uint64, id base.NodeID, inc base.Incarnatio
 	must(t, err)
 	m.g, err = NewGossip(GossipConfig{
 		Node: id, Incarnation: inc, Address: m.address, Version: "1.0.0", Transport: tr, Host: m, Seed: uint64(id),
-		Interval: 20 * time.Millisecond, Hurry: 5 * time.Millisecond, Silence: time.Second, LoadInterval: time.Millisecond,
+		Interval: 20 * time.Millisecond, Hurry: 5 * time.Millisecond, Silence: time.Second,
 	})
 	must(t, err)
 	tr.Handle(m)
@@ -116,7 +116,7 @@ func (m *member) until(condition string, f func() bool) {
 		case <-m.changed:
 		case <-again.C:
 		case <-limit.C:
-			m.t.Fatalf("%s: not true within 20 s: %s; it knows the nodes %v and the loads %v", m.id, condition, m.Nodes(), m.g.Loads())
+			m.t.Fatalf("%s: not true within 20 s: %s; it knows the nodes %v", m.id, condition, m.Nodes())
 		}
 	}
 }
@@ -167,17 +167,16 @@ func (m *member) PeerDown(_ base.NodeID, reason error) {
 // PeerUp implements transport.Handler.
 func (m *member) PeerUp(base.NodeID) {}
 
-// Each node starts with the addresses of a few others, and learns the addresses and loads of all. No range is needed for that.
+// Each node starts with the addresses of a few others, and learns the addresses of all. No range is needed for that.
 func TestGossipReachesAllNodes(t *testing.T) {
 	var ms []*member
 	for i := range 7 {
 		ms = append(ms, newMember(t, 1, base.NodeID(i+1), 1, ms[max(0, i-1):]...))
-		ms[i].g.SetLoad(&metapb.NodeLoad{Replicas: uint64(i + 1)})
 	}
 	for _, m := range ms {
 		for _, o := range ms {
-			m.until(fmt.Sprintf("it knows the address and the load of %s", o.id), func() bool {
-				return m.knows(o) && m.g.Loads()[o.id].GetReplicas() == uint64(o.id)
+			m.until(fmt.Sprintf("it knows the address of %s", o.id), func() bool {
+				return m.knows(o)
 			})
 		}
 	}
@@ -194,14 +193,13 @@ func TestGossipReachesAllNodes(t *testing.T) {
 func TestGossipOfAnotherClusterIsRefused(t *testing.T) {
 	ours := newMember(t, 1, 1, 1)
 	foreign := newMember(t, 2, 2, 9, ours)
-	foreign.g.SetLoad(&metapb.NodeLoad{Replicas: 1})
 	for range 2 { // after the second refusal, the frames that were queued before it are lost
 		if err := await(t, foreign.down); !strings.Contains(err.Error(), "n2 belongs to cluster 2") {
 			t.Errorf("foreign node: got error %v, want one with %q", err, "n2 belongs to cluster 2")
 		}
 	}
-	if nodes, loads := ours.Nodes(), ours.g.Loads(); len(nodes) != 1 || len(loads) != 0 {
-		t.Errorf("after gossip of another cluster: got nodes %v and loads %v, want only its own record", nodes, loads)
+	if nodes := ours.Nodes(); len(nodes) != 1 {
+		t.Errorf("after gossip of another cluster: got nodes %v, want only its own record", nodes)
 	}
 }
 
@@ -214,7 +212,7 @@ func TestSilentClusterIsSought(t *testing.T) {
 	alone.stop()
 	one := newMember(t, 1, 3, 1)
 	other := newMember(t, 1, 4, 1, one)
-	other.until("it knows the load of n3", func() bool { one.g.SetLoad(&metapb.NodeLoad{Replicas: 9}); return other.g.Loads()[3] != nil })
+	one.until("it knows the address of n4", func() bool { return one.knows(other) })
 	only := newMember(t, 1, 5, 1)
 	select {
 	case <-only.seeks:

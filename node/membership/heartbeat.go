@@ -20,6 +20,7 @@ func (m *Monitor) beat() {
 	for seq := uint64(1); ; seq++ {
 		select {
 		case <-timer.C:
+		case <-m.beatNow:
 		case <-m.ctx.Done():
 			return
 		}
@@ -53,19 +54,25 @@ func (m *Monitor) beat() {
 	}
 }
 
-// sendHeartbeat sends a heartbeat and keeps the answer. In a large cluster, only some answers report on all nodes.
+// sendHeartbeat sends a heartbeat and keeps the answer.
 func (m *Monitor) sendHeartbeat(seq uint64, load *metapb.NodeLoad) error {
-	ctx, cancel := context.WithTimeout(m.ctx, base.HeartbeatTimeout)
+	// On slow links, the search for the leader may take several round trips each time.
+	ctx, cancel := context.WithTimeout(m.ctx, max(base.HeartbeatTimeout, min(2*m.lastBeatTook, m.cfg.Table.Window)))
 	defer cancel()
+	defer func(start base.Instant) { m.lastBeatTook = m.cfg.Now().Sub(start) }(m.cfg.Now())
 	answer, by, err := m.cfg.Cluster.Heartbeat(ctx, &metapb.HeartbeatRequest{
 		NodeId: uint64(m.cfg.Node), Incarnation: uint64(m.cfg.Incarnation), Epoch: m.cfg.Host.Epoch(), Seq: seq,
 		Address: m.cfg.Address, Version: m.cfg.Version, Load: load, Heard: m.cfg.Host.PeerReports(),
+		Brief: int64(m.cfg.Now()) >= m.wantsAllUntil.Load(),
 	})
 	if err != nil {
 		return err
 	}
-	if len(answer.Nodes) > 0 {
-		m.last.Store(&report{nodes: answer.Nodes, by: by, at: m.cfg.Now()})
+	if len(answer.Nodes) > 0 || answer.Brief {
+		next := &report{nodes: answer.Nodes, brief: answer.Brief, by: by, at: m.cfg.Now(), replaced: make(chan struct{})}
+		if previous := m.last.Swap(next); previous != nil {
+			close(previous.replaced)
+		}
 	}
 	alarms, err := systable.Alarms(answer.Alarms)
 	if err != nil {

@@ -42,8 +42,6 @@ const (
 	gossipInterval = 3 * time.Second
 	gossipHurry    = 100 * time.Millisecond
 	gossipFanout   = 2
-	// gossipLoadInterval is the interval at which a node gossips its load if it has changed. The schedulers learn it every second, from heartbeats.
-	gossipLoadInterval = 10 * time.Second
 	// gossipSilence is how long a node may receive no gossip before it contacts the addresses in --join again: five intervals.
 	gossipSilence = 15 * time.Second
 	// maxStatusBytes limits a response to an operator's request. The status of 100,000 shards takes about 30 MB.
@@ -57,9 +55,10 @@ const (
 	gossipNodes = 10_000
 	// gossipInbox limits the queued gossip frames. Further ones are dropped; a later checksum reveals what is missing.
 	gossipInbox = 64
-	// HeartbeatNodes is the number of nodes below which each heartbeat response contains the health of all nodes, some hundred bytes each. In larger
-	// clusters, only every second response or fewer contain it, so that the leader of `sys` sends a few megabytes per second.
-	HeartbeatNodes = 64
+	// smallCluster is the number of nodes up to which each heartbeat response contains the health of all nodes, some
+	// hundred bytes each. In larger clusters, a node gets that only for fullHealthFor after it has last needed it.
+	smallCluster  = 16
+	fullHealthFor = 15 * time.Second
 	// loadSizesInterval is the interval at which a node measures the size of its data and its disk usage.
 	loadSizesInterval = 10 * time.Second
 	// normalHalfLife is the half-life of the normal write latency, to which the current one is compared: many times the duration of a move.

@@ -20,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/lineage"
+	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
@@ -191,8 +192,8 @@ func (m *Members) OnGossip(from base.NodeID, g *rangepb.Gossip) error {
 func (m *Members) watchRecords() {
 	tick := time.NewTicker(base.NodesInterval)
 	defer tick.Stop()
-	for {
-		if err := m.readRecords(); err != nil && m.ctx.Err() == nil {
+	for known := int64(0); ; {
+		if err := m.readRecords(&known); err != nil && m.ctx.Err() == nil {
 			m.cfg.Logger.Debug("cannot read the node records", "error", err)
 		}
 		select {
@@ -204,11 +205,13 @@ func (m *Members) watchRecords() {
 	}
 }
 
-func (m *Members) readRecords() error {
+// readRecords reads the records that have changed after the revision known, and advances it.
+func (m *Members) readRecords(known *int64) error {
 	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()
-	records, err := systable.Nodes(ctx, systable.Serializable(m.router))
+	records, revision, err := systable.NodesChangedAfter(ctx, systable.Serializable(m.router), *known)
 	if err == nil {
+		*known = revision
 		m.LearnRecords(records...)
 	}
 	return err
@@ -243,6 +246,9 @@ func (m *Members) AwaitService(ctx context.Context) error { return m.fence.Await
 func (m *Members) Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration) {
 	return m.monitor.Health()
 }
+
+// WantAllHealth is Monitor.WantAllHealth.
+func (m *Members) WantAllHealth(wait time.Duration) { m.monitor.WantAllHealth(wait) }
 
 // Down reports whether the cluster suspects that another node has failed, as far as this node knows.
 func (m *Members) Down(id base.NodeID) bool {
@@ -337,6 +343,7 @@ type reportingCluster struct {
 func (c reportingCluster) Heartbeat(ctx context.Context, h *metapb.HeartbeatRequest) (*metapb.HeartbeatResponse, base.NodeID, error) {
 	sent := c.m.store.Now()
 	h.Report = c.m.reporter.Report()
+	h.Failovers, _ = c.m.store.Failovers(liveness.FailoverMemory)
 	resp, by, err := c.heartbeatCluster.Heartbeat(ctx, h)
 	c.m.reporter.OnTargets(resp.GetTargets(), c.m.store.Now().Sub(sent))
 	return resp, by, err
@@ -374,6 +381,7 @@ func (m *Members) PeerReports() (out []*metapb.PeerReport) {
 	for _, s := range m.store.Supports() {
 		out = append(out, &metapb.PeerReport{
 			NodeId: uint64(s.Node), Supports: s.Promised, Supported: s.Left > 0, RoundTripMicros: s.Trip.Microseconds(),
+			DistanceMicros: s.Distance.Microseconds(),
 		})
 	}
 	return out
@@ -383,7 +391,6 @@ func (m *Members) PeerReports() (out []*metapb.PeerReport) {
 func (m *Members) MeasureLoad(late time.Duration) *metapb.NodeLoad {
 	l := m.gauges.Load(late)
 	m.cfg.Database.AddLoad(l)
-	m.gossip.SetLoad(l)
 	return l
 }
 

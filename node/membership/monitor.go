@@ -106,7 +106,11 @@ type Monitor struct {
 	last atomic.Pointer[report]
 	load atomic.Pointer[metapb.NodeLoad]
 
-	beats struct{ answered, unanswered atomic.Uint64 }
+	wantsAllUntil atomic.Int64  // a base.Instant; see WantAllHealth
+	beatNow       chan struct{} // capacity 1
+
+	lastBeatTook time.Duration // only sendHeartbeat uses it
+	beats        struct{ answered, unanswered atomic.Uint64 }
 
 	dirty atomic.Bool // `sys` may have changed since the table read it
 	mu    sync.Mutex
@@ -119,9 +123,11 @@ type Monitor struct {
 
 // report is the last report of the leader of `sys` about all nodes.
 type report struct {
-	nodes []*metapb.NodeHealth
-	by    base.NodeID
-	at    base.Instant
+	nodes    []*metapb.NodeHealth
+	by       base.NodeID
+	at       base.Instant
+	brief    bool          // nodes lacks those without a problem
+	replaced chan struct{} // closed when there is a later report
 }
 
 // NewMonitor returns a monitor. Start runs it.
@@ -131,7 +137,9 @@ func NewMonitor(cfg MonitorConfig) (*Monitor, error) {
 		return nil, fmt.Errorf("monitor: %w", err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	return &Monitor{cfg: cfg, wake: make(chan struct{}, 1), ctx: ctx, cancel: cancel}, nil
+	return &Monitor{
+		cfg: cfg, wake: make(chan struct{}, 1), beatNow: make(chan struct{}, 1), ctx: ctx, cancel: cancel,
+	}, nil
 }
 
 // Start starts to send heartbeats, and to step the table while this node leads `sys`.
@@ -169,6 +177,28 @@ func (m *Monitor) Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time
 		return nil, 0, 0
 	}
 	return t.nodes, t.by, m.cfg.Now().Sub(t.at)
+}
+
+// WantAllHealth makes the next reports cover all nodes. Otherwise, in a large cluster, they cover only the nodes with a
+// problem, so that their size does not grow with the cluster. It waits at most for the given time until such a report
+// has arrived, and not at all while heartbeats get no answers.
+func (m *Monitor) WantAllHealth(wait time.Duration) {
+	now := m.cfg.Now()
+	wanted := m.wantsAllUntil.Swap(int64(now.Add(fullHealthFor))) > int64(now)
+	if last := m.last.Load(); !wanted && last != nil && last.brief {
+		select {
+		case m.beatNow <- struct{}{}:
+		default:
+		}
+	}
+	timeout := time.After(wait)
+	for last := m.last.Load(); last != nil && last.brief && now.Sub(last.at) < m.cfg.Table.Window; last = m.last.Load() {
+		select {
+		case <-last.replaced:
+		case <-timeout:
+			return
+		}
+	}
 }
 
 // Load returns the load of this node as last reported, or nil before its first heartbeat. It must not be modified.

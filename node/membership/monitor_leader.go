@@ -35,8 +35,18 @@ func (m *Monitor) Heartbeat(h *metapb.HeartbeatRequest) (*metapb.HeartbeatRespon
 	}
 	l.table.Heartbeat(m.cfg.Now(), h)
 	answer := &metapb.HeartbeatResponse{Own: l.table.Record(h.NodeId), Alarms: l.alarms}
-	if every := uint64(len(l.health)/HeartbeatNodes + 1); h.Seq%every == 0 || h.Seq == 1 {
+	// Nodes of version 0.2 never ask for less, and expect all nodes only in some answers.
+	version, err := base.ParseRelease(h.Version)
+	if every := uint64(len(l.health)/64 + 1); err != nil || !version.Less(base.VersionCopysets) || h.Seq%every == 0 {
 		answer.Nodes = l.health
+	}
+	if h.Brief && len(l.health) > smallCluster && base.NodeID(h.NodeId) != m.cfg.Node {
+		answer.Nodes, answer.Brief = nil, true
+		for _, n := range l.health {
+			if liveness.HasProblem(n) {
+				answer.Nodes = append(answer.Nodes, n)
+			}
+		}
 	}
 	return answer, nil
 }

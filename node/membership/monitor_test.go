@@ -1,9 +1,11 @@
 package membership
 
 import (
+	"context"
 	"errors"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -95,30 +97,24 @@ func TestNewLeaderWaitsForWindow(t *testing.T) {
 	}
 }
 
-// In a large cluster, each response has the sender's own record, and only some report on all nodes.
-func TestLargeClusterGetsFewerReports(t *testing.T) {
-	const nodes = 3 * HeartbeatNodes
+func TestLargeClusterReportsHealthyNodesOnlyOnDemand(t *testing.T) {
+	const nodes = 3 * smallCluster
 	w := newHealthWorld(t, 2)
 	for id := uint64(3); id <= nodes; id++ {
 		w.put(systable.NodeKey(id), &metapb.NodeRecord{NodeId: id, State: active, Generation: 1, Incarnation: 1})
 	}
 	w.pass(2 * time.Second)
-	complete := 0
-	for seq := uint64(100); seq < 108; seq++ {
-		resp, err := w.monitors[1].Heartbeat(&metapb.HeartbeatRequest{NodeId: 2, Incarnation: 1, Seq: seq})
-		if err != nil || resp.Own.GetNodeId() != 2 {
-			t.Fatalf("heartbeat %d: got %v, error %v; want a response with the record of n2", seq, resp, err)
-		}
-		switch len(resp.Nodes) {
-		case nodes:
-			complete++
-		case 0:
-		default:
-			t.Errorf("heartbeat %d: got reports on %d nodes, want all or none", seq, len(resp.Nodes))
-		}
+	if got, by, _ := w.monitors[2].Health(); len(got) != 0 || by != 1 {
+		t.Errorf("got reports on %d nodes from %s, want none from n1", len(got), by)
 	}
-	if complete != 2 {
-		t.Errorf("got %d reports on all nodes in 8 heartbeats, want 2", complete)
+	w.monitors[2].WantAllHealth(0)
+	w.pass(time.Second)
+	if got, _, _ := w.monitors[2].Health(); len(got) != nodes {
+		t.Errorf("on demand: got reports on %d nodes, want %d", len(got), nodes)
+	}
+	w.pass(fullHealthFor + time.Second)
+	if got, _, _ := w.monitors[2].Health(); len(got) != nodes-2 {
+		t.Errorf("later: got reports on %d nodes, want the %d silent ones", len(got), nodes-2)
 	}
 }
 
@@ -192,4 +188,31 @@ func TestMonitorConfigReportsAllErrors(t *testing.T) {
 			t.Errorf("got error %v, want one with %q", err, want)
 		}
 	}
+}
+
+// distantCluster needs more than base.HeartbeatTimeout to find the leader of sys, every time.
+type distantCluster struct{ HeartbeatCluster }
+
+func (distantCluster) Heartbeat(
+	ctx context.Context, _ *metapb.HeartbeatRequest,
+) (*metapb.HeartbeatResponse, base.NodeID, error) {
+	select {
+	case <-time.After(3 * base.HeartbeatTimeout / 2):
+		return &metapb.HeartbeatResponse{}, 1, nil
+	case <-ctx.Done():
+		return nil, 0, ctx.Err()
+	}
+}
+
+func TestHeartbeatTimeoutFollowsSlowLinks(t *testing.T) {
+	cfg := newHealthWorld(t, 2).monitors[2].cfg
+	synctest.Test(t, func(t *testing.T) {
+		cfg.Cluster, cfg.Now = distantCluster{}, func() base.Instant { return base.Instant(time.Now().UnixNano()) }
+		m, err := NewMonitor(cfg)
+		must(t, err)
+		if m.sendHeartbeat(1, nil) == nil {
+			t.Error("the first heartbeat did not time out")
+		}
+		must(t, errors.Join(m.sendHeartbeat(2, nil), m.sendHeartbeat(3, nil)))
+	})
 }

@@ -33,12 +33,16 @@ type Cluster interface {
 	Explain(ctx context.Context, d *metapb.RangeDescriptor, from base.NodeID) (*metapb.Explanation, base.NodeID, error)
 	// Health returns the known health of the nodes. Some may be missing.
 	Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration)
+	// WantAllHealth makes Health include the nodes without a problem, and waits at most for the given time.
+	WantAllHealth(wait time.Duration)
 }
 
 // Members knows the other nodes. membership.Members implements it.
 type Members interface {
 	NodeStatus(ctx context.Context, node base.NodeID, ranges bool) (*clusterpb.NodeStatusResponse, error)
 	Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration)
+	// WantAllHealth makes Health include the nodes without a problem, and waits at most for the given time.
+	WantAllHealth(wait time.Duration)
 }
 
 // NewCluster returns the cluster that a router reaches.

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	"google.golang.org/grpc/codes"
@@ -110,6 +111,9 @@ func (m *Manager) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest
 	if err == nil && s.shard != nil {
 		err = systable.RequireVersion(ctx, m.cfg.Cluster, base.VersionShardPolicies)
 	}
+	if err == nil && req.Policy.Placement.GetFailoverAfterMillis() > 0 {
+		err = systable.RequireVersion(ctx, m.cfg.Cluster, base.VersionPatience)
+	}
 	if err != nil {
 		return nil, nil, err
 	}
@@ -130,12 +134,14 @@ func (m *Manager) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest
 			return false, &base.Refused{For: base.RefusedChanged, Reason: fmt.Sprintf("the policy has changed: it is at generation %d, but the request is based on generation %d", old.Generation, req.Policy.Generation),
 				Instead: "check it with cairn policy show, and set it again"}
 		}
-		state, err := m.survey(ctx, r)
-		if err != nil {
-			return false, err
-		}
-		if warnings, err = state.checkPolicy(s, set); err != nil {
-			return false, err
+		if !onlyPatienceDiffers(old, set) { // that must be possible while nodes are down, and the index has no leader
+			state, err := m.survey(ctx, r)
+			if err != nil {
+				return false, err
+			}
+			if warnings, err = state.checkPolicy(s, set); err != nil {
+				return false, err
+			}
 		}
 		set.Generation = old.Generation + 1
 		t.At(key, kv.ModRevision)
@@ -153,6 +159,13 @@ func (m *Manager) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest
 	}
 	m.cfg.Logger.Info("policy set", "keyspace", req.Keyspace, "policy", describe(set), "dry_run", req.DryRun)
 	return set, warnings, nil
+}
+
+// onlyPatienceDiffers reports whether two records are equal, apart from failover_after.
+func onlyPatienceDiffers(a, b *metapb.PolicyRecord) bool {
+	differs := func(k policy.Key) bool { return k.Name != "failover_after" && k.Get(a) != k.Get(b) }
+	equal := func(x, y *metapb.ShardPolicy) bool { return proto.Equal(x, y) }
+	return !slices.ContainsFunc(policy.Keys(), differs) && slices.EqualFunc(a.Shards, b.Shards, equal)
 }
 
 // describe formats the fields of a policy that are set.

@@ -109,6 +109,7 @@ func (m *Manager) sample(ctx context.Context, r *records) (*cluster, error) {
 	}); err != nil {
 		return nil, err
 	}
+	m.cfg.Cluster.WantAllHealth(base.HeartbeatTimeout)
 	health, _, _ := m.cfg.Cluster.Health()
 	for _, h := range health {
 		c.health[h.NodeId] = h

@@ -45,7 +45,9 @@ func (m *Manager) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*cl
 	s := c.assume(req, policy, r.ops)
 	if req.RangeId == 0 {
 		deadline := time.Now().Add(forecastTime)
-		return c.forecast(s, func() bool { return ctx.Err() == nil && time.Now().Before(deadline) }), nil
+		resp := c.forecast(s, func() bool { return ctx.Err() == nil && time.Now().Before(deadline) })
+		resp.RiskBefore = c.assume(&clusterpb.WhatIfRequest{}, policy, r.ops).Risk()
+		return resp, nil
 	}
 	i := slices.IndexFunc(c.ranges, func(r rangeState) bool { return r.RangeId == req.RangeId })
 	if i < 0 {
@@ -108,7 +110,7 @@ func (c *cluster) assume(req *clusterpb.WhatIfRequest, policy allocator.Policy, 
 
 func (c *cluster) forecast(s *allocator.Snapshot, more func() bool) *clusterpb.WhatIfResponse {
 	outcomes, finished := allocator.Forecast(s, more)
-	resp := &clusterpb.WhatIfResponse{Incomplete: !finished}
+	resp := &clusterpb.WhatIfResponse{Incomplete: !finished, RiskAfter: s.Risk()}
 	descriptors, replicas, leaders := map[base.RangeID]*metapb.RangeDescriptor{}, map[uint64]uint64{}, map[uint64]uint64{}
 	for _, r := range c.ranges {
 		descriptors[base.RangeID(r.RangeId)] = r.RangeDescriptor

@@ -99,7 +99,8 @@ func TestShardPolicyAppliesToOneShard(t *testing.T) {
 	}
 	expectRefused(t, set(nil, 2, "replicas=1"), base.RefusedState, "exceeds the 1 replicas")
 	stored, effective, err := m.Policy(t.Context(), &clusterpb.GetPolicyRequest{Keyspace: "orders", Shard: one})
-	if got, want := describe(stored)+"; "+describe(effective), "constraints=+zone=z1:2; replicas=3 constraints=+zone=z1:2 leaders=+zone=z1"; err != nil || got != want {
+	const want = "constraints=+zone=z1:2; replicas=3 constraints=+zone=z1:2 leaders=+zone=z1 failover_after=1.5s"
+	if got := describe(stored) + "; " + describe(effective); err != nil || got != want {
 		t.Errorf("got %q, %v; want %q", got, err, want)
 	}
 	moves := func() string { return whatIf(t, m, &clusterpb.WhatIfRequest{}) }

@@ -297,3 +297,5 @@ var three = []string{
 	"r1 ks1 [-∞, +∞) gen 5: 1@n1 2@n2 3@n3 next 4", "r2 ks2 [-∞, +∞) gen 5: 1@n1 2@n2 3@n3 next 4", "r3 ks3 [-∞, +∞) gen 5: 1@n2 2@n1 3@n3 next 4",
 	"r100 ks100 [-∞, m) gen 5: 1@n3 2@n1 3@n2 next 4", "r101 ks100 [m, +∞) gen 5: 1@n1 2@n2 4@n4 next 5",
 }
+
+func (w *world) WantAllHealth(time.Duration) {}

@@ -37,6 +37,8 @@ type Members interface {
 	router.Nodes
 	// Health returns the known health of all nodes.
 	Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration)
+	// WantAllHealth makes Health include the nodes without a problem, and waits at most for the given time.
+	WantAllHealth(wait time.Duration)
 	// Load returns the load of this node, or nil if it is unknown.
 	Load() *metapb.NodeLoad
 	// MayTakeReplicas returns why this node accepts no replicas now, or nil.
@@ -47,8 +49,8 @@ type Members interface {
 type Shards interface {
 	// Refusal returns the reason why the storage refuses the copy of a range, or "".
 	Refusal(base.RangeID) string
-	// SetPolicy sets the limits of copying. nil selects the defaults.
-	SetPolicy(*metapb.ClusterPolicy)
+	// SetPolicies is called with all stored policies, whenever one has changed.
+	SetPolicies([]*metapb.PolicyRecord)
 }
 
 // Placement runs the schedulers of this node, and accepts or rejects replicas for it. It is safe for concurrent use. The methods that report changes do not

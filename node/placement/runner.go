@@ -149,6 +149,7 @@ func (r *runner) refresh() error {
 	// Node health is also refreshed periodically: its changes are not signaled, and the load changes all the time.
 	if now := r.p.store.Now(); nodes || now.Sub(r.nodesSetAt) >= liveness.HeartbeatInterval {
 		r.nodesSetAt = now
+		r.p.members.WantAllHealth(base.HeartbeatTimeout) // only a new scheduler has to wait
 		health, _, _ := r.p.members.Health()
 		r.scheduler.SetNodes(r.p.members.Nodes(), health)
 	}

@@ -68,9 +68,8 @@ func (p *Placement) readSys() error {
 	p.stored = now
 	p.mu.Unlock()
 	if !samePolicies {
-		cluster := clusterPolicy(policies)
-		p.store.LimitSnapshots(cluster.GetSnapshotBytesPerSecond())
-		p.shards.SetPolicy(cluster)
+		p.store.LimitSnapshots(clusterPolicy(policies).GetSnapshotBytesPerSecond())
+		p.shards.SetPolicies(policies)
 	}
 	if !samePolicies || !sameRecords(before.operations, operations) {
 		for _, r := range p.allRunners() {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"math/bits"
 	"slices"
 	"time"
 
@@ -58,9 +59,25 @@ func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspac
 	}
 }
 
+// strides returns metapb.ShardGroup.Strides for a new group. With three copies and the strides 1, 2, 4, … 2^(k-1), a
+// node has 2(k+1) peers, which leaves two of the scatter width for other ranges. No such stride is a multiple of three,
+// so the copies are in different zones if three zones take turns.
+func (m *Keyspaces) strides(ctx context.Context, nodes int) (uint32, error) {
+	stored, err := systable.Policies(ctx, m.cfg.Cluster)
+	width := policy.Cluster(policy.Of(stored, 0)).Cluster.ScatterWidth
+	if err != nil || nodes <= int(width)+1 {
+		return 0, err
+	}
+	err = systable.RequireVersion(ctx, m.cfg.Cluster, base.VersionCopysets)
+	if _, tooOld := errors.AsType[*base.Refused](err); tooOld {
+		return 0, nil
+	}
+	return min(width/2-2, uint32(bits.Len(uint(nodes/3)))), err
+}
+
 // initialRanges returns up to createPage initial descriptors of a keyspace, starting with shard first. Every node
-// derives the same ones. The copies of shards rotate over the nodes, so that all nodes get the same number, and each
-// pair of nodes shares some.
+// derives the same ones. The copies of shards rotate over the nodes, so that all nodes get the same number. Without
+// a limit on the strides, each pair of nodes shares some.
 func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDescriptor) {
 	g := rec.ShardGroup
 	if g == nil {
@@ -78,7 +95,9 @@ func initialRanges(rec *metapb.KeyspaceRecord, first int) (out []*metapb.RangeDe
 			d.End = desc.ShardKey(uint32(i + 1))
 		}
 		stride := 1
-		if n > 1 {
+		if g.Strides > 0 {
+			stride <<= i / n % int(g.Strides)
+		} else if n > 1 {
 			stride += i / n % (n - 1)
 		}
 		taken := make(map[uint64]bool, len(d.Replicas))

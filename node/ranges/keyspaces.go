@@ -237,6 +237,9 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 		for _, n := range nodes {
 			rec.ShardGroup.Nodes = append(rec.ShardGroup.Nodes, uint64(n))
 		}
+		if rec.ShardGroup.Strides, err = m.strides(ctx, len(nodes)); err != nil {
+			return nil, err
+		}
 	}
 	rec.KeyspaceId = uint64(id)
 	rangeID, err := m.allocateIDs(ctx, systable.RangeCounter(), ranges)

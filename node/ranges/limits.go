@@ -15,6 +15,9 @@ const (
 	// meanwhile, so a request whose client is gone must expire, or it would delay repairs.
 	alignTime = 5 * time.Second
 	alignPoll = 250 * time.Millisecond
+	// failoverReportTime is how long heartbeats may take to tell the schedulers of a failover. Until then, the new
+	// leaders report the node as unfit, so that it does not get them back at once.
+	failoverReportTime = 4 * time.Second
 	// alignTries limits how often a merge follows a neighbor that the planner moves meanwhile. The planner rarely moves a range twice in a row.
 	alignTries = 3
 	// MergePatience is how long a range may be frozen before its own leader determines the outcome of the merge and ends the freeze: longer than a

@@ -3,6 +3,7 @@ package ranges
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -14,6 +15,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/change"
+	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/systable"
 	"github.com/cairndb/cairn/raftgroup"
@@ -144,6 +146,12 @@ func (c *Controller) visitLed(ctx context.Context, id base.RangeID, s *state, to
 	stepsDone, busy, err := c.step(ctx, s, &st, seen) // first, because it needs no other range
 	lagging := change.LaggingNodes(st.Descriptor, seen)
 	unfit := change.UnfitNodes(st.Descriptor, seen)
+	recent, _ := c.store.Failovers(failoverReportTime)
+	for _, f := range recent {
+		if n := base.NodeID(f.NodeId); desc.ReplicaOn(st.Descriptor, n) != nil && !slices.Contains(unfit, n) {
+			unfit = append(unfit, n)
+		}
+	}
 	c.setLagging(id, len(lagging)+len(unfit) > 0) // an obstacle may expire without an event
 	c.reports.Replicas(id, lagging, unfit, busy)
 	d := st.Descriptor

@@ -75,11 +75,16 @@ func (r *Router) leaderOverdue(err error) bool {
 		return false
 	}
 	now := r.store.Now()
+	failoverAfter := r.store.FailoverAfter(base.KeyspaceID(r.routes.known(id).GetKeyspaceId()))
 	if r.isolated(id) {
 		local := r.localReplica(id)
-		return now.Sub(r.outages.record(id, now, local.Has && local.Leader == 0)) >= isolatedPatience
+		gaveUp := local.Has && local.Leader == 0
+		if gaveUp { // the replica has waited already
+			failoverAfter = 0
+		}
+		return now.Sub(r.outages.record(id, now, gaveUp)) >= isolatedPatience+failoverAfter
 	}
-	return now.Sub(r.outages.record(id, now, false)) >= leaderPatience
+	return now.Sub(r.outages.record(id, now, false)) >= max(leaderPatience, isolatedPatience+failoverAfter)
 }
 
 // isolated reports whether this node is cut off: most voters of the range do not answer it, and most of the root range do not either.

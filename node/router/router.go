@@ -152,6 +152,9 @@ func (r *Router) wake() {
 	r.mu.Unlock()
 }
 
+// OnSupportGained implements store.SupportObserver. Requests that wait for a silent leader try again at once.
+func (r *Router) OnSupportGained() { r.wake() }
+
 // changes returns a channel that is closed at the next change of a leader or a descriptor here.
 func (r *Router) changes() <-chan struct{} {
 	r.mu.Lock()

@@ -33,12 +33,12 @@ func (s *Server) streamConsole(w http.ResponseWriter, r *http.Request) {
 
 // Members returns the nodes and their health from this node's memory. Call it only after Provide.
 func (s *Server) Members() *clusterpb.ListNodesResponse {
-	resp, _ := (&clusterService{services: s.services}).ListNodes(context.Background(), &clusterpb.ListNodesRequest{Local: true}) // a local list cannot fail
-	return resp
+	return s.services.withHealth(s.services.node().Members.Nodes(), true)
 }
 
 // AskAll sends a request to all nodes, and returns by node the response, or why there is none. Call it only after Provide.
 func (s *Server) AskAll(ctx context.Context, req *clusterpb.NodeStatusRequest) (map[uint64]*clusterpb.NodeStatusResponse, map[uint64]string) {
+	s.services.node().Members.WantAllHealth(0) // the console asks while a page is open
 	responses, failures := make(map[uint64]*clusterpb.NodeStatusResponse), make(map[uint64]string)
 	for _, a := range s.services.askAll(ctx, req) {
 		if a.err == nil {

@@ -412,3 +412,5 @@ func sameStatus(a, b error) bool {
 func unavailable(err error, text string) bool {
 	return status.Code(err) == codes.Unavailable && strings.Contains(status.Convert(err).Message(), text)
 }
+
+func (n *fakeNode) WantAllHealth(time.Duration) {}

@@ -61,6 +61,7 @@ type Member struct {
 	Reported  bool                 // there was a report
 	Answered  uint64               // heartbeats of this node
 	Missed    uint64
+	Failovers uint64 // in which this node has voted
 	Peers     []Peer
 
 	Decided, Done, GivenUp, Held uint64 // decisions of this node

@@ -72,6 +72,7 @@ func (s *sink) store(m *Member) {
 	st := m.Store
 	s.gauge("cairn_ranges_led", "Ranges that this node leads.", float64(st.GetLeaders()))
 	s.gauge("cairn_ranges_led_resting", "Quiescent ranges that this node leads.", float64(st.GetLeadersResting()))
+	s.counter("cairn_failovers_total", "Times that this node has voted to replace the leaders of a lost node.", m.Failovers)
 	s.counter("cairn_leases_lost_total", "Times that a peer's support for this node expired. Range leases depend on support.", st.GetLeasesLost())
 	s.gauge("cairn_client_leases", "Client leases anchored in ranges that this node leads.", float64(m.ClientLeases))
 	s.counter("cairn_client_leases_expired_total", "Client leases expired by this node.", m.LeasesExpired)

@@ -8,8 +8,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/meta/liveness"
-	"github.com/cairndb/cairn/node/membership"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/systable"
 )
 
@@ -26,10 +25,16 @@ func (s *clusterService) ListNodes(ctx context.Context, req *clusterpb.ListNodes
 			return nil, ctx.Err()
 		}
 	}
+	s.services.node().Members.WantAllHealth(base.HeartbeatTimeout)
+	return s.services.withHealth(records, remembered), nil
+}
+
+// withHealth lists nodes with the health that this node has last heard of.
+func (c *services) withHealth(records []*metapb.NodeRecord, remembered bool) *clusterpb.ListNodesResponse {
 	resp := &clusterpb.ListNodesResponse{Remembered: remembered}
-	healths, by, age := s.services.node().Members.Health()
+	healths, by, age := c.node().Members.Health()
 	byID := make(map[uint64]*metapb.NodeHealth, len(healths))
-	if by != 0 && age <= healthAge+reportDelay(len(healths)) {
+	if by != 0 && age <= healthAge {
 		resp.ToldBy = uint64(by)
 		for _, h := range healths {
 			byID[h.NodeId] = h
@@ -38,12 +43,7 @@ func (s *clusterService) ListNodes(ctx context.Context, req *clusterpb.ListNodes
 	for _, r := range records {
 		resp.Nodes = append(resp.Nodes, &clusterpb.NodeInfo{Record: r, Health: withAge(byID[r.NodeId], age)})
 	}
-	return resp, nil
-}
-
-// reportDelay returns the additional age of health reports in a large cluster, where only every n-th heartbeat response contains one.
-func reportDelay(nodes int) time.Duration {
-	return time.Duration(nodes/membership.HeartbeatNodes) * liveness.HeartbeatInterval
+	return resp
 }
 
 // withAge returns a health report with its durations extended by age.

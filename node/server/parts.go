@@ -94,6 +94,8 @@ type Keyspaces interface {
 type Members interface {
 	Nodes() []*metapb.NodeRecord
 	Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration)
+	// WantAllHealth makes Health include the nodes without a problem, and waits at most for the given time.
+	WantAllHealth(wait time.Duration)
 	Join(context.Context, *clusterpb.JoinRequest) (*clusterpb.JoinResponse, error)
 	Announce(context.Context, *clusterpb.AnnounceRequest) (*clusterpb.AnnounceResponse, error)
 	// MayServe returns why clients must not be served now, or nil. AwaitService waits until it returns nil, or ctx ends.

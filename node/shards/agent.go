@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -33,6 +34,8 @@ type agent struct {
 	session atomic.Pointer[session] // nil while detached
 	flush   chan chan struct{}      // requests a Lend; the channel is closed after the answer
 
+	supervises atomic.Bool // the agent of the latest session has agentwire.FeatureSupervise
+
 	configuring *semaphore.Weighted // a mutex; unlike a wait for a sync.Mutex, a wait for it lets the clock of testing/synctest advance
 	config      *agentpb.Config     // of the last call of Configure
 }
@@ -44,7 +47,7 @@ type session struct {
 	features []string // that the agent supports
 }
 
-var errNoAnswer = fmt.Errorf("no answer within %s", lending.Timeout)
+func noAnswer(limit time.Duration) error { return fmt.Errorf("no answer within %s", limit) }
 
 // newAgent returns the agent of a group. The store must not have started.
 func newAgent(g *Group, s *store.Store) (a *agent, err error) {
@@ -74,7 +77,9 @@ func (c *localCopy) setServing(v *serving) {
 // run keeps the agent attached until the node stops.
 func (a *agent) run(s *Shards) {
 	defer a.conn.Close()
-	silent := time.AfterFunc(lending.Timeout, func() { a.report(s, eventpb.Kind_KIND_AGENT_DETACHED, errNoAnswer) })
+	silent := time.AfterFunc(lending.Timeout, func() {
+		a.report(s, eventpb.Kind_KIND_AGENT_DETACHED, noAnswer(lending.Timeout))
+	})
 	for refusal := ""; s.ctx.Err() == nil; {
 		notBefore := time.After(base.RetryMax)
 		next, err := a.attach(s)
@@ -120,6 +125,8 @@ func (a *agent) attach(s *Shards) (*session, error) {
 func (a *agent) serve(s *Shards, current *session) error {
 	ctx, end := context.WithCancelCause(s.ctx)
 	current.ctx = ctx
+	a.supervises.Store(slices.Contains(current.features, agentwire.FeatureSupervise))
+	s.applyFailoverAfter()
 	a.lender.OnAttached()
 	a.publish(s, current)
 	s.cfg.Logger.Info("storage agent attached", "group", a.group.Name)
@@ -183,13 +190,15 @@ func (a *agent) renew(ctx context.Context, s *Shards) error {
 }
 
 func (a *agent) lend(ctx context.Context, s *Shards, req *agentpb.LendRequest) (stopping bool, err error) {
-	ctx, cancel := context.WithTimeout(ctx, lending.Timeout)
+	failoverAfter := s.failoverAfter(a.group)
+	req.FailoverAfter = uint64(failoverAfter)
+	ctx, cancel := context.WithTimeout(ctx, lending.Timeout+failoverAfter)
 	defer cancel()
 	// Convert the deadline from the store's clock (s.store.Now) to CLOCK_BOOTTIME (store.Now). A pause between the two readings only shortens the loan.
 	req.Until = uint64(max(0, store.Now()+base.Instant(req.Until)-s.store.Now()))
 	resp, err := a.client.Lend(ctx, req)
 	if deadline, _ := ctx.Deadline(); err != nil && time.Until(deadline) <= 0 {
-		return false, errNoAnswer
+		return false, noAnswer(lending.Timeout + failoverAfter)
 	} else if err != nil {
 		return false, err
 	}

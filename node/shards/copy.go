@@ -42,6 +42,7 @@ type localCopy struct {
 	failures failures
 	handOver handOver
 	reported map[base.ReplicaID]obstacle // by the other copies
+	failover raftgroup.Failover          // that has ended the latest epoch, if this replica has taken part in it
 
 	// The current step.
 	role     role
@@ -206,6 +207,11 @@ func (c *localCopy) onReplicaChanged(ch *raftgroup.StateChange) {
 	if ch.Destroyed || ch.Role != raftgroup.Leader {
 		c.handOver.to = 0
 		c.setServing(nil)
+	}
+	if ch.Failover.Node != 0 {
+		c.failover = ch.Failover
+	} else if !c.role.leads && ch.Descriptor.GetShardLeader().GetEpoch() == leadership.Epoch(ch.Descriptor, ch.Term) {
+		c.failover = raftgroup.Failover{} // another copy has opened the next epoch
 	}
 	if c.cancel != nil && (ch.Destroyed || c.role != roleOf(ch)) {
 		c.cancel()

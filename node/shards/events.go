@@ -1,9 +1,14 @@
 package shards
 
 import (
+	"fmt"
+
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/leadership"
+	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/raftgroup"
 )
 
 // record records an event about a copy. It also logs the problems among them.
@@ -17,7 +22,11 @@ func (s *Shards) record(n name, e *eventpb.Event) {
 
 // recordLeader records a new epoch, and the writes that it may have lost. before is the descriptor with the previous one.
 func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *metapb.ShardLeader) {
-	previous, cause := before.ShardLeader, "failover"
+	c.mu.Lock()
+	failover := c.failover
+	c.failover = raftgroup.Failover{}
+	c.mu.Unlock()
+	previous, cause := before.ShardLeader, ""
 	switch {
 	case leadership.DatabaseElects(before):
 		cause = "elected by the database: " + l.Endpoint
@@ -25,6 +34,11 @@ func (s *Shards) recordLeader(c *localCopy, before *metapb.RangeDescriptor, l *m
 		cause = "first leader"
 	case previous.Closed:
 		cause = "planned hand-over"
+	case failover.Node != 0:
+		cause = "failover: " + store.FailoverEvidence(failover)
+	default: // its storage has failed, or this node has not seen the end of the epoch
+		cause = fmt.Sprintf("failover: the copy on %s has stopped leading; the events of that node have the reason",
+			base.NodeID(previous.NodeId))
 	}
 	s.record(c.name, &eventpb.Event{Kind: eventpb.Kind_KIND_LEADER_CHANGED, Epoch: l.Epoch, PeerNodeId: previous.GetNodeId(), Message: cause})
 	if loss := leadership.PossibleLoss(before, l); loss != "" {

@@ -28,8 +28,10 @@ const (
 	sweepCopies     = 64
 	// statusBatch limits the copies of one call of Status, to keep messages small.
 	statusBatch = 1000
-	// transferRetry is the time after which the leadership of a range is transferred to another replica: several round trips and syncs.
-	transferRetry = 500 * time.Millisecond
+	// transferRetry is the time after which the leadership of a range is transferred to another replica: several syncs,
+	// plus transferRoundTrips.
+	transferRetry      = 500 * time.Millisecond
+	transferRoundTrips = 4
 	// handOverTimeout limits a planned hand-over. After that the leader continues.
 	handOverTimeout = 5 * time.Second
 	// A node repeats the obstacles of its copies every obstacleInterval, and the others forget one after obstacleLasts.

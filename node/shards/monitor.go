@@ -10,6 +10,7 @@ import (
 
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/scheduler"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
@@ -128,7 +129,7 @@ func (m *monitor) pace(inUse bool, copying map[uint32]int64) {
 	if inUse {
 		latency, _ = t.Latency(ctx) // without a reading there is no reason to pause
 	}
-	policy := m.s.policy.Load()
+	policy := policy.Of(*m.s.policies.Load(), 0).GetCluster()
 	reason := m.pacer.Observe(latency, copying, policy)
 	m.mu.Lock()
 	m.paused, m.latency = reason, latency

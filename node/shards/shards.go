@@ -7,6 +7,7 @@
 //	fence.go     both sides of Fence
 //	handover.go  planned changes of the leader
 //	obstacles.go which copies could not take over
+//	patience.go  how long a silent leader is waited for
 //	claim.go     which range owns the data of a shard, and its deletion
 //	monitor.go   reads the status of a storage, and paces its copying
 //	status.go    answers for node/ranges and node/placement
@@ -94,7 +95,7 @@ type Shards struct {
 	configured <-chan struct{}     // see LeadAfter
 	monitors   map[*Group]*monitor // immutable
 	handOvers  *semaphore.Weighted
-	policy     atomic.Pointer[metapb.ClusterPolicy]
+	policies   atomic.Pointer[[]*metapb.PolicyRecord]
 	bytes      atomic.Int64 // of all copies
 
 	ctx    context.Context
@@ -143,6 +144,7 @@ func New(cfg Config, s *store.Store, rt *router.Router, n router.Nodes) (*Shards
 	for i := range cfg.Groups {
 		sh.monitors[&cfg.Groups[i]] = newMonitor(sh, &cfg.Groups[i])
 	}
+	sh.SetPolicies(nil)
 	return sh, sh.loadClaims()
 }
 

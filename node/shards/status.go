@@ -107,6 +107,3 @@ func (s *Shards) AddLoad(l *metapb.NodeLoad) {
 		m.mu.Unlock()
 	}
 }
-
-// SetPolicy sets the limits of copying. nil selects the defaults.
-func (s *Shards) SetPolicy(p *metapb.ClusterPolicy) { s.policy.Store(p) }

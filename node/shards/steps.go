@@ -200,7 +200,7 @@ func (s *Shards) transfer(ctx context.Context, c *localCopy, step leadership.Ste
 	c.update(func() { c.core.OnTransfer(step.Epoch) })
 	select {
 	case <-ctx.Done():
-	case <-time.After(transferRetry):
+	case <-time.After(transferRetry + transferRoundTrips*s.store.RoundTrip()):
 	}
 }
 
@@ -210,8 +210,9 @@ func (s *Shards) goal(c *localCopy, f leadership.Facts) (shard.Copy, error) {
 	goal := shard.Copy{
 		Group: c.groupName, ID: c.shard, Replica: uint64(f.Replica), Epoch: shard.Epoch(leader.GetEpoch()), History: leader.GetHistory(), Generation: d.Generation,
 		GroupID: d.KeyspaceId, Async: d.Shard.Acks == metapb.ShardAcks_SHARD_ACKS_ASYNC, Notify: func() { s.notify(c.group, c.shard) },
-		Leads:    func() bool { return s.leads(c, leader.GetEpoch()) },
-		HasLease: func() bool { return s.lease(c, leader.GetEpoch()) != nil },
+		Leads:         func() bool { return s.leads(c, leader.GetEpoch()) },
+		HasLease:      func() bool { return s.lease(c, leader.GetEpoch()) != nil },
+		FailoverAfter: func() time.Duration { return s.store.FailoverAfter(base.KeyspaceID(d.KeyspaceId)) },
 	}
 	for _, r := range d.Replicas {
 		m := s.member(c, r)

@@ -17,6 +17,8 @@ const (
 	hungSync = 5 * time.Second
 	// maxRoundTrip limits a sample of Store.RoundTrip. A longer delay is a pause or a fault, not a distance.
 	maxRoundTrip = 300 * time.Millisecond
+	// keptFailovers limits the failovers that each heartbeat reports. Six suffice for the longest damping of a node.
+	keptFailovers = 16
 	// entryCacheBytes limits the cache of Raft entries read for lagging followers: about what one of them lacks after a restart. Several followers
 	// often need the same entries.
 	entryCacheBytes = 8 << 20

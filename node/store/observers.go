@@ -17,6 +17,12 @@ type Observers struct {
 	Events     EventObserver
 	Gossip     GossipObserver
 	Hibernated HibernationObserver
+	Support    SupportObserver
+}
+
+// SupportObserver learns when a peer answers again after a silence, and when a lease returns after one.
+type SupportObserver interface {
+	OnSupportGained()
 }
 
 // ReplicaObserver learns when the role, term, leader or descriptor of a local replica changes.
@@ -78,5 +84,11 @@ func (s *Store) notifyEvents(a watchhub.Applied) {
 func (s *Store) notifyRemoved(id base.RangeID) {
 	if o := s.observers.Events; o != nil {
 		o.OnReplicaRemoved(id)
+	}
+}
+
+func (s *Store) notifySupportGained() {
+	if s.observers.Support != nil {
+		s.observers.Support.OnSupportGained()
 	}
 }

@@ -206,7 +206,8 @@ func (s *Store) Views() iter.Seq2[base.RangeID, *apply.View] {
 	}
 }
 
-// State returns the latest role, term and leader of a local replica.
+// State returns the latest role, term and leader of a local replica. Its Descriptor is nil while the replica
+// hibernates: use View for that.
 func (s *Store) State(id base.RangeID) (raftgroup.StateChange, bool) {
 	s.mu.RLock()
 	defer s.mu.RUnlock()
@@ -230,6 +231,9 @@ func (s *Store) onStateChange(c *raftgroup.StateChange) {
 	}
 	if !c.Woken { // hibernated replicas remain counted
 		s.supports.onDescriptorChange(before, after)
+	}
+	if c.Failover.Node != 0 {
+		s.recordFailover(c.Failover)
 	}
 	s.notifyReplica(*c)
 }

@@ -58,7 +58,7 @@ func (s *Store) SupportEntries() (out []*clusterpb.SupportEntry) {
 	for _, x := range s.Supports() {
 		out = append(out, &clusterpb.SupportEntry{
 			Node: uint64(x.Node), LeftMicros: x.Left.Microseconds(), Promised: x.Promised,
-			TokenIncarnation: uint64(x.Token.Incarnation), TokenEpoch: x.Token.Epoch,
+			TokenIncarnation: uint64(x.Token.Incarnation), TokenEpoch: x.Token.Epoch, RoundTripMicros: x.Trip.Microseconds(),
 		})
 	}
 	return out

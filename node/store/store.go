@@ -134,9 +134,13 @@ type Store struct {
 	transport    transport.Transport
 	observers    Observers
 
+	failovers     failoverLog
+	failoverAfter atomic.Pointer[map[base.KeyspaceID]time.Duration]
+
 	newFormats atomic.Bool   // see SetClusterVersion
 	allowsTxns atomic.Bool   // likewise
 	leadDelays atomic.Bool   // likewise
+	patient    atomic.Bool   // likewise
 	emptied    atomic.Int64  // how often a worker has emptied an expired segment
 	inUse      atomic.Bool   // see SetInUse
 	hibernated atomic.Int64  // replicas hibernated since memory was last released
@@ -206,6 +210,9 @@ func (s *Store) SetClusterVersion(v base.Version) {
 	}
 	if !v.Less(base.VersionLeadDelays) {
 		s.leadDelays.Store(true)
+	}
+	if !v.Less(base.VersionPatience) {
+		s.patient.Store(true)
 	}
 }
 

@@ -25,6 +25,7 @@ type supports struct {
 	s           *Store
 	cells       sync.Map     // base.NodeID → *cell
 	disk        atomic.Int64 // when the latest batch that is known to be durable was written
+	syncTook    atomic.Int64 // how long that batch took
 	diskStalled atomic.Bool  // the disk is stalled, so no support is requested
 	roundTrip   atomic.Int64 // see Store.RoundTrip
 	lenders     lenders
@@ -44,8 +45,9 @@ type supports struct {
 type cell struct{ p atomic.Pointer[supported] }
 
 type supported struct {
-	token support.Token
-	until base.Instant
+	token     support.Token
+	until     base.Instant
+	roundTrip time.Duration
 }
 
 func newSupports(s *Store) (*supports, error) {
@@ -66,15 +68,24 @@ func newSupports(s *Store) (*supports, error) {
 	return p, nil
 }
 
-// Support implements raftgroup.Supports.
-func (p *supports) Support(node base.NodeID) (support.Token, base.Instant) {
+// of returns the support of a peer, which is zero if the peer has never answered.
+func (p *supports) of(node base.NodeID) supported {
 	if c, ok := p.cells.Load(node); ok {
 		if v := c.(*cell).p.Load(); v != nil {
-			return v.token, v.until
+			return *v
 		}
 	}
-	return support.Token{}, 0
+	return supported{}
 }
+
+// Support implements raftgroup.Supports.
+func (p *supports) Support(node base.NodeID) (support.Token, base.Instant) {
+	v := p.of(node)
+	return v.token, v.until
+}
+
+// RoundTrip implements raftgroup.Supports.
+func (p *supports) RoundTrip(node base.NodeID) time.Duration { return p.of(node).roundTrip }
 
 // Asks implements raftgroup.Supports.
 func (p *supports) Asks() bool { return !p.diskStalled.Load() }
@@ -134,6 +145,7 @@ func (p *supports) pass() (next base.Instant) {
 	hangs := p.s.syncHangs(now)
 	if !hangs {
 		p.req.Synced(base.Instant(p.disk.Load()))
+		p.req.SyncTook(now, time.Duration(p.syncTook.Load()))
 	}
 	p.req.Busy(now, p.s.busy())
 	ended := p.sup.Withdraw(now)
@@ -187,7 +199,7 @@ func (p *supports) notifyLoops(promised []raftgroup.Promised, supported, lost []
 
 func endedPromises(ended []support.Ended) (out []raftgroup.Promised) {
 	for _, e := range ended {
-		out = append(out, raftgroup.Promised{Node: e.Node, Token: e.Token})
+		out = append(out, raftgroup.Promised{Node: e.Node, Token: e.Token, Cause: e.Cause, SilentSince: e.SilentSince})
 	}
 	return out
 }
@@ -269,10 +281,11 @@ func (p *supports) onAnswer(from base.NodeID, a support.Answer) {
 	token, until := p.req.Support(from)
 	c, _ := p.cells.LoadOrStore(from, &cell{})
 	if old := c.(*cell).p.Load(); old == nil || old.token != token || old.until != until {
-		c.(*cell).p.Store(&supported{token, until})
+		c.(*cell).p.Store(&supported{token, until, p.req.RoundTrip(from)})
 	}
 	if fresh {
 		p.notifyLoops(nil, []base.NodeID{from}, nil)
+		p.s.notifySupportGained()
 		p.signal()
 	}
 }
@@ -332,6 +345,7 @@ func (p *supports) nodes() []base.NodeID {
 
 // synced records that a batch written at began is durable.
 func (p *supports) synced(began base.Instant, probe bool) {
+	p.syncTook.Store(int64(p.s.Now().Sub(began)))
 	for {
 		old := p.disk.Load()
 		if int64(began) <= old || p.disk.CompareAndSwap(old, int64(began)) {
@@ -371,6 +385,7 @@ type SupportStatus struct {
 	Left     time.Duration // remaining time of that support; zero or negative if it expired
 	Promised bool          // this node supports the peer
 	Trip     time.Duration // recent round trip of a request; 0 if unknown
+	Distance time.Duration // shortest recent round trip; 0 if unknown
 }
 
 // SupportsLost returns the number of times that a peer's support for this node expired since the start.
@@ -385,7 +400,7 @@ func (s *Store) Supports() (out []SupportStatus) {
 	for _, n := range p.nodes() {
 		token, until := p.req.Support(n)
 		_, _, promised := p.sup.Supports(n)
-		out = append(out, SupportStatus{n, token, until.Sub(now), promised, p.req.RoundTrip(n)})
+		out = append(out, SupportStatus{n, token, until.Sub(now), promised, p.req.RoundTrip(n), p.req.Distance(n)})
 	}
 	return out
 }

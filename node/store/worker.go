@@ -99,7 +99,9 @@ func (w *worker) carryOut(eff *raftgroup.Effects) error {
 			r.committed.Store(c.Index)
 		}
 	}
-	w.s.supports.publishLeases(eff.Leases...)
+	if w.s.supports.publishLeases(eff.Leases...); eff.LeaseReturned {
+		w.s.notifySupportGained()
+	}
 	if len(eff.Messages) > 0 {
 		w.frames.send(w.s, eff.Messages)
 	}

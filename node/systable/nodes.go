@@ -4,6 +4,8 @@ import (
 	"context"
 	"encoding/binary"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -23,6 +25,18 @@ func NodeCounter() []byte { return []byte("counter/node") }
 // Nodes returns all node records, ordered by id.
 func Nodes(ctx context.Context, r Reader) ([]*metapb.NodeRecord, error) {
 	return readAll[metapb.NodeRecord](ctx, r, nodePrefix)
+}
+
+// NodesChangedAfter reads the records of nodes that were written after a revision. It also returns the revision of the
+// read, which may be lower if a replica that lags has served it.
+func NodesChangedAfter(ctx context.Context, r Reader, revision int64) ([]*metapb.NodeRecord, int64, error) {
+	start, end := NodeSpan()
+	resp, err := r.Range(ctx, base.KeyspaceSys, &pb.RangeRequest{Key: start, RangeEnd: end, MinModRevision: revision + 1})
+	if err != nil {
+		return nil, 0, err
+	}
+	records, err := DecodeAll[metapb.NodeRecord](resp.Kvs)
+	return records, resp.Header.GetRevision(), err
 }
 
 // FounderID is the id of the node that bootstraps a cluster. The counter starts above it.

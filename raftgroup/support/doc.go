@@ -82,7 +82,8 @@
 // even if no answer arrived, and resends it until it is acknowledged. It does the same for replicas that were removed
 // from the range. If a fortification arrives when its target no longer leads in that term, or no longer exists, the
 // target's node sends a release then. A release also counts if its sender has since been removed from the range.
-// Finally, a follower that withholds a vote asks its leader whether it still leads.
+// Finally, a follower that withholds a vote asks its leader whether it still leads. After the support has ended, a
+// follower waits for a limited time: see raftgroup/patience.go.
 //
 // # Why a read under a lease is recent enough
 //

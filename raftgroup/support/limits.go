@@ -15,4 +15,8 @@ const (
 	SupportIdleDuration = 900 * time.Millisecond
 	SupportMaxDuration  = time.Second
 	supportDiskLimit    = 400 * time.Millisecond
+	// maxSlowSync limits the duration of a sync that extends supportDiskLimit.
+	maxSlowSync = 2 * time.Second
+	// distanceWindow is long enough to contain a round trip without a queue, and short enough to follow a new route.
+	distanceWindow = 20 * time.Second
 )

@@ -15,9 +15,13 @@ type Requester struct {
 	order         []base.NodeID // keys of peers, sorted, so that requests do not depend on map order
 	seq           uint64
 	busy          bool
-	slowUntil     base.Instant // until then, requests ask for longer support because messages were slow
-	nextRequestAt base.Instant // one time for all peers: they also withdraw together, and then elect without waiting for each other
-	lastSync      base.Instant // start of the latest synced write that this node's disk has completed
+	interval      time.Duration // between the last requests and the next ones, without jitter
+	slowUntil     base.Instant  // until then, requests ask for longer support because messages were slow
+	nextRequestAt base.Instant  // one time for all peers: they also withdraw together, and then elect without waiting for each other
+	lastSync      base.Instant  // start of the latest synced write that this node's disk has completed
+
+	slowSync      time.Duration // duration of the slowest recent sync
+	slowSyncUntil base.Instant  // when a quicker one may replace it
 }
 
 // peer is the state of one supporter.
@@ -28,6 +32,10 @@ type peer struct {
 	connected base.Instant  // arrival of the first answer of the peer's current process
 	roundTrip time.Duration // smoothed round-trip time of requests; 0 if unknown
 	inflight  []inflight    // unanswered requests, oldest first; at most maxInflight
+
+	// The shortest round trips of the present and the previous distanceWindow, and the end of the present one.
+	shortest, shortestBefore time.Duration
+	windowEnd                base.Instant
 }
 
 type inflight struct {
@@ -95,7 +103,7 @@ func (r *Requester) Busy(now base.Instant, busy bool) {
 // them together with those of an idle peer if at least half of its interval has passed. So idle nodes fall into step,
 // and each wakes up once per interval, instead of once for itself and once for every peer.
 func (r *Requester) Join(now base.Instant, q Request) (due bool) {
-	if due = !r.busy && q.Duration >= r.cfg.IdleDuration && r.nextRequestAt.Sub(now) <= r.cfg.IdleInterval/2; due {
+	if due = !r.busy && q.Duration >= r.cfg.IdleDuration && r.nextRequestAt.Sub(now) <= r.interval/2; due {
 		r.nextRequestAt = min(r.nextRequestAt, now)
 	}
 	return due
@@ -104,9 +112,19 @@ func (r *Requester) Join(now base.Instant, q Request) (due bool) {
 // Synced records the completion of a synced write that started at began.
 func (r *Requester) Synced(began base.Instant) { r.lastSync = max(r.lastSync, began) }
 
+// SyncTook records the duration of a sync. A disk that is slow, but completes its syncs, is not stale: if it were, a
+// backup on all machines would leave no node that may lead.
+func (r *Requester) SyncTook(now base.Instant, d time.Duration) {
+	if d >= r.slowSync || now >= r.slowSyncUntil {
+		r.slowSync, r.slowSyncUntil = min(d, maxSlowSync), now.Add(slowFor)
+	}
+}
+
 // DiskStale reports whether the disk has completed no write for so long that the node must not request support, because
 // a node that cannot write must not lead. The caller should then make a small synced write and report it with Synced.
-func (r *Requester) DiskStale(now base.Instant) bool { return now.Sub(r.lastSync) >= r.diskLimit() }
+func (r *Requester) DiskStale(now base.Instant) bool {
+	return now.Sub(r.lastSync) >= r.diskLimit()+2*r.slowSync // lastSync is the start of one sync, and the next must end
+}
 
 // Probe reports whether to write to the disk now, because there were no other writes, and otherwise when to ask again.
 // This is early enough to keep an idle disk from becoming stale. An idle node does not wake up for it: its next requests
@@ -138,13 +156,9 @@ func (r *Requester) Due(now base.Instant) (asks []Ask, next base.Instant) {
 		r.slowUntil = now.Add(slowFor)
 	}
 	// Jitter prevents many busy nodes from sending at the same time. Idle ones do so on purpose (Join).
-	interval, jitter, duration := r.cfg.Interval, r.cfg.Interval/4, r.cfg.Duration
-	if now < r.slowUntil {
-		duration = max(duration, r.cfg.IdleDuration)
-	}
-	if !r.busy {
-		interval, duration = r.cfg.IdleInterval, r.cfg.IdleDuration
-	}
+	interval, duration := r.pace(now)
+	r.interval = interval
+	jitter := r.cfg.Interval / 4
 	r.nextRequestAt = now.Add(interval - time.Duration(r.rand.Int63n(int64(jitter)+1)))
 	if r.DiskStale(now) {
 		r.nextRequestAt = now.Add(r.cfg.Interval / 4) // retry soon after the disk recovers
@@ -160,6 +174,23 @@ func (r *Requester) Due(now base.Instant) (asks []Ask, next base.Instant) {
 		asks = append(asks, Ask{id, Request{r.cfg.Incarnation, r.seq, duration}})
 	}
 	return asks, r.nextRequestAt
+}
+
+// pace returns the time until the next requests, and the duration to ask for. When messages are slow, a busy node asks
+// for longer and less often, so that it adds less to an overload. Any node asks early enough for its farthest peer.
+func (r *Requester) pace(now base.Instant) (interval, duration time.Duration) {
+	slowInterval := max(r.cfg.Interval, r.cfg.IdleInterval/2)
+	switch {
+	case !r.busy:
+		var farthest time.Duration
+		for _, id := range r.order {
+			farthest = max(farthest, r.Distance(id))
+		}
+		return max(slowInterval, r.cfg.IdleInterval-farthest), r.cfg.IdleDuration
+	case now < r.slowUntil:
+		return slowInterval, max(r.cfg.Duration, r.cfg.IdleDuration)
+	}
+	return r.cfg.Interval, r.cfg.Duration
 }
 
 // Sent returns the time at which an unanswered request was sent.
@@ -193,11 +224,7 @@ func (r *Requester) Answered(now base.Instant, from base.NodeID, a Answer) (fres
 	if p.token.Less(a.Token) {
 		p.token, p.until, p.valid = a.Token, 0, false
 	}
-	if trip := now.Sub(f.sent); p.roundTrip == 0 {
-		p.roundTrip = trip
-	} else {
-		p.roundTrip += (trip - p.roundTrip) / 8
-	}
+	p.recordRoundTrip(now, now.Sub(f.sent))
 	if f.sent >= p.connected && now.Sub(f.sent) > r.cfg.Duration/4 {
 		r.slowUntil = now.Add(slowFor)
 	}
@@ -205,6 +232,17 @@ func (r *Requester) Answered(now base.Instant, from base.NodeID, a Answer) (fres
 	fresh = !p.valid && p.until > now
 	p.valid = p.valid || fresh
 	return fresh
+}
+
+func (p *peer) recordRoundTrip(now base.Instant, trip time.Duration) {
+	if p.roundTrip == 0 {
+		p.roundTrip, p.shortest = trip, trip
+	}
+	p.roundTrip += (trip - p.roundTrip) / 8
+	if now >= p.windowEnd {
+		p.shortest, p.shortestBefore, p.windowEnd = trip, p.shortest, now.Add(distanceWindow)
+	}
+	p.shortest = min(p.shortest, trip)
 }
 
 // Lost returns the nodes whose support expired since the previous call, and the time of the next expiration.
@@ -231,6 +269,15 @@ func relianceOf(d time.Duration) time.Duration { return d / 1000 * (1000 - 2*Max
 func (r *Requester) RoundTrip(from base.NodeID) time.Duration {
 	if p := r.peers[from]; p != nil {
 		return p.roundTrip
+	}
+	return 0
+}
+
+// Distance returns the shortest recent round trip to a peer, or 0 if unknown. Unlike RoundTrip, it depends on the
+// network alone.
+func (r *Requester) Distance(from base.NodeID) time.Duration {
+	if p := r.peers[from]; p != nil {
+		return min(p.shortest, p.shortestBefore)
 	}
 	return 0
 }

@@ -70,7 +70,7 @@ func TestWithdrawalEndsTheToken(t *testing.T) {
 		t.Errorf("at the last instant of the promise: got %+v, want none", ended)
 	}
 	ended := s.Withdraw(500*ms + 1)
-	if len(ended) != 1 || ended[0] != (Ended{1, Token{1, 1}}) {
+	if len(ended) != 1 || ended[0] != (Ended{1, Token{1, 1}, Silent, 250*ms + 1}) {
 		t.Fatalf("got ended support %+v", ended)
 	}
 	if _, _, ok := s.Supports(1); ok {
@@ -368,5 +368,44 @@ func TestOnlyIdleNodesJoinEachOther(t *testing.T) {
 	idle := ask(t, r, 0)
 	if r.Join(100*ms, idle) || r.Join(300*ms, Request{1, 1, SupportDuration}) || busy(r, 300*ms).Join(300*ms, idle) {
 		t.Error("joined too early, or a busy peer, or while busy")
+	}
+}
+
+func TestRefusalCountsOnlyIfNoRequestFollows(t *testing.T) {
+	r, s := pair(t, 0)
+	request := ask(t, r, 0)
+	_, _, _ = s.Requested(0, 1, request)
+	if ended := append(s.Refused(1), s.Withdraw(400*ms)...); len(ended) > 0 {
+		t.Fatalf("a refusal has shortened a promise: %+v", ended)
+	}
+	_, _, _ = s.Requested(400*ms, 1, request)
+	ended := append(s.Withdraw(1000*ms), s.Refused(1)...)
+	request.Incarnation++
+	_, restart, _ := s.Requested(1000*ms, 1, request)
+	var causes []Cause
+	for _, e := range append(ended, restart...) {
+		causes = append(causes, e.Cause)
+	}
+	if want := []Cause{Silent, Refused, Restarted}; !slices.Equal(causes, want) {
+		t.Errorf("got causes %v, want %v", causes, want)
+	}
+}
+
+func TestSlowDiskIsNotStale(t *testing.T) {
+	r, _ := pair(t, 0)
+	r.Busy(0, true)
+	r.SyncTook(1000*ms, time.Second)
+	if slow, stalled := r.DiskStale(2000*ms), r.DiskStale(4000*ms); slow || !stalled {
+		t.Errorf("after a sync of 1s, stale during the next one and 2s later: got %t %t, want false true", slow, stalled)
+	}
+}
+
+// Otherwise two distant idle nodes answer each request with one of their own, and three multiply them.
+func TestDistantIdleNodeDoesNotJoinRightAfterItsRequests(t *testing.T) {
+	r := must[*Requester](t)(NewRequester(Config{Self: 1, Incarnation: 1}, 0))
+	r.SetPeers(0, []base.NodeID{2})
+	r.Answered(250*ms, 2, Answer{Incarnation: 1, Seq: ask(t, r, 0).Seq, Token: Token{1, 1}})
+	if q := ask(t, r, 400*ms); r.Join(401*ms, q) {
+		t.Error("the next requests are due after a millisecond")
 	}
 }

@@ -3,6 +3,7 @@ package support
 import (
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/cairndb/cairn/internal/base"
 )
@@ -21,12 +22,31 @@ type promise struct {
 	epoch       uint64
 	until       base.Instant // on this node's clock
 	live        bool         // not withdrawn
+
+	duration    time.Duration // of the last request
+	refused     bool          // a connection was refused or reset since the last request
+	silentSince base.Instant  // set when it is withdrawn
 }
 
-// Ended reports the end of a period of support. Fortifications for that node under that token are void.
+// Cause is the evidence that a leader is gone.
+type Cause uint8
+
+// Causes. Only Silent leaves hope that the leader continues.
+const (
+	Silent    Cause = iota // no request has arrived: the node may be paused, overloaded, cut off or dead
+	Refused                // besides, its machine has refused or reset a connection
+	Restarted              // a new incarnation has sent a request
+	Released               // the leader of one range has stepped down; a Supporter never reports this
+)
+
+// Ended reports the end of a period of support. Fortifications for that node under that token are void. The same end
+// is reported again when there is more evidence than silence.
 type Ended struct {
 	Node  base.NodeID
 	Token Token
+	Cause Cause
+	// SilentSince is the time by which the next request was due, plus the time for which the caller itself was late.
+	SilentSince base.Instant
 }
 
 // NewSupporter returns the Supporter of a node that starts at now. It does not know the promises of earlier processes.
@@ -60,17 +80,16 @@ func (s *Supporter) Requested(now base.Instant, from base.NodeID, q Request) (An
 	case q.Incarnation < p.incarnation:
 		return Answer{}, ended, fmt.Errorf("support request from %s: incarnation %d is outdated", from, q.Incarnation)
 	case q.Incarnation > p.incarnation:
-		if p.live {
-			ended = append(ended, Ended{from, s.token(p)})
-			p.live = false
+		if p.epoch > 0 {
+			ended = append(ended, Ended{from, s.token(p), Restarted, now})
 		}
-		p.incarnation = q.Incarnation
+		p.incarnation, p.live = q.Incarnation, false
 	}
 	if !p.live {
 		p.epoch++
 		p.live, p.until = true, 0
 	}
-	p.until = max(p.until, now.Add(q.Duration))
+	p.until, p.duration, p.refused = max(p.until, now.Add(q.Duration)), q.Duration, false
 	return Answer{q.Incarnation, q.Seq, s.token(p)}, ended, nil
 }
 
@@ -79,11 +98,32 @@ func (s *Supporter) Withdraw(now base.Instant) (ended []Ended) {
 	for _, id := range s.order {
 		p := s.promises[id]
 		if p.live && p.until < now {
-			ended = append(ended, Ended{id, s.token(p)})
-			p.live = false
+			p.live, p.silentSince = false, now.Add(-p.duration/2) // a duration has at least two intervals
+			ended = append(ended, s.ended(id, p))
 		}
 	}
 	return ended
+}
+
+// Refused records that the machine of a node has refused or reset a connection, and returns the support whose end has a
+// new cause. It never shortens a promise, because a firewall may answer for a node that lives.
+func (s *Supporter) Refused(id base.NodeID) []Ended {
+	p := s.promises[id]
+	if p == nil || p.refused {
+		return nil
+	}
+	if p.refused = true; p.live {
+		return nil
+	}
+	return []Ended{s.ended(id, p)}
+}
+
+func (s *Supporter) ended(id base.NodeID, p *promise) Ended {
+	e := Ended{Node: id, Token: s.token(p), SilentSince: p.silentSince}
+	if p.refused {
+		e.Cause = Refused
+	}
+	return e
 }
 
 func (s *Supporter) token(p *promise) Token { return Token{s.cfg.Incarnation, p.epoch} }

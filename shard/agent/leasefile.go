@@ -19,6 +19,7 @@ type leaseFile struct {
 	file   *os.File
 	node   *atomic.Uint64 // owner of the storage; 0 until the first Attach
 	rights agentwire.Rights
+	wait   *atomic.Uint64 // nanoseconds for which a request should wait for a missing right
 }
 
 // openLeaseFile opens or creates the file, and ends the rights of an earlier process. The file is never replaced, because readers may have mapped it.
@@ -32,7 +33,7 @@ func openLeaseFile(path string) (_ *leaseFile, err error) {
 			err = errors.Join(fmt.Errorf("lease file %s: %w", path, err), file.Close())
 		}
 	}()
-	const words = 3 + maxShards
+	const words = 3 + maxShards + 1
 	fd := int(file.Fd())
 	if err := unix.Flock(fd, unix.LOCK_EX|unix.LOCK_NB); err != nil {
 		return nil, fmt.Errorf("another agent is running: %w", err)
@@ -47,7 +48,7 @@ func openLeaseFile(path string) (_ *leaseFile, err error) {
 	}
 	all := unsafe.Slice((*atomic.Uint64)(unsafe.Pointer(&mem[0])), words)
 	all[0].Store(agentwire.Version)
-	f := &leaseFile{file: file, node: &all[1], rights: all[2:]}
+	f := &leaseFile{file: file, node: &all[1], rights: all[2 : words-1], wait: &all[words-1]}
 	runtime.AddCleanup(f, func(mem []byte) { _ = unix.Munmap(mem) }, mem) // the database may call Copy.Leads after Serve has returned
 	return f, nil
 }

@@ -33,6 +33,8 @@ type server struct {
 	file    *leaseFile
 	calls   sync.RWMutex // read-locked by calls of the storage; Attach waits for them
 
+	failoverAfter atomic.Uint64 // nanoseconds; 0 without a session
+
 	mu       sync.Mutex
 	session  *session // nil before the first Attach
 	stopping bool
@@ -124,6 +126,7 @@ func (a *server) Lend(ctx context.Context, req *agentpb.LendRequest) (*agentpb.L
 	}
 	s.number++
 	a.file.rights.Apply(req)
+	a.setPatience(req)
 	if req.HandedOver {
 		s.end()
 	}
@@ -141,7 +144,7 @@ func (a *server) Watch(_ *agentpb.WatchRequest, stream agentpb.Agent_WatchServer
 	if err != nil {
 		return err
 	}
-	defer s.end()
+	defer a.endSession(s)
 	for {
 		a.mu.Lock()
 		shards := slices.Collect(maps.Keys(a.notified))
@@ -158,6 +161,25 @@ func (a *server) Watch(_ *agentpb.WatchRequest, stream agentpb.Agent_WatchServer
 			return errSession
 		}
 	}
+}
+
+// endSession ends a session whose node has gone. Its rights never return, so nothing should wait for them.
+func (a *server) endSession(s *session) {
+	s.end()
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if s == a.session {
+		a.setPatience(nil)
+	}
+}
+
+// setPatience publishes how long it is worth waiting for a right. req may be nil. a.mu is held.
+func (a *server) setPatience(req *agentpb.LendRequest) {
+	wait := req.GetFailoverAfter()
+	if a.failoverAfter.Store(wait); !req.GetLeading() {
+		wait = 0
+	}
+	a.file.wait.Store(wait)
 }
 
 // handOver asks the node to hand over all shards, and waits for the end of the session.

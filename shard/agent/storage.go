@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -101,6 +102,7 @@ func (a *server) decode(m *agentpb.Copy) shard.Copy {
 	c := agentwire.DecodeCopy(m)
 	var requests atomic.Uint64
 	c.HasLease = func() bool { return c.ID < maxShards && a.file.holds(uint32(c.ID), uint64(c.Epoch)) }
+	c.FailoverAfter = func() time.Duration { return time.Duration(a.failoverAfter.Load()) }
 	c.Leads = func() bool {
 		leads := c.HasLease()
 		if leads && requests.Add(1) == 1 {

@@ -99,7 +99,7 @@ func (g *group) goal(n *node) shard.Copy {
 		Epoch: epoch, History: uint64(epoch), Leader: g.leader.Member, Generation: g.generation,
 		Leads: func() bool { return leads && g.lease.Load() == uint64(epoch) }, Notify: func() {},
 	}
-	c.HasLease = c.Leads
+	c.HasLease, c.FailoverAfter = c.Leads, func() time.Duration { return 0 }
 	for _, m := range g.members {
 		c.Members = append(c.Members, m.Member)
 	}

@@ -123,6 +123,10 @@ export const slowness = (node: Node) => loadOf(node)?.evidence?.replace(/, for [
 function sickNode(n: Node): Problem[] {
   if (n.down) return []
   if (n.slow) return [{ mark: 'stuck', title: `n${n.id} ${verb('is')} slow: ${slowness(n)}`, text: `For ${elapsed(n.since)}. Cairn moves its leaders away first, and its copies later.`, actions: evidence(n) }]
+  if (n.failovers && !n.problem) {
+    const text = `It ${n.failovers}. ${sentence(n.remedy ?? '')}`
+    return [{ mark: 'stuck', title: `n${n.id} ${verb('has')} frequent failovers`, text, actions: evidence(n) }]
+  }
   return n.problem ? [{ mark: 'stuck', title: `The database on n${n.id} ${verb('has')} a problem`, text: sentence(n.problem), actions: evidence(n) }] : []
 }
 

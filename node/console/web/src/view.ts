@@ -14,6 +14,8 @@ export interface Entries {
     draining?: boolean
     down?: boolean
     slow?: boolean
+    failovers?: string
+    remedy?: string
     since?: number
     hears?: number[]
     deaf?: number[]
