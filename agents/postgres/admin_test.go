@@ -58,6 +58,7 @@ func TestFailoverDoesNotRestartForSettings(t *testing.T) {
 		m.exec("select pg_reload_conf()")
 		c.await("the pending restart", func() error { return m.reports("superuser_reserved_connections: applied") })
 	}
+	old.signal("", syscall.SIGSTOP) // or the session with the lock could end first, and a standby would get its turn
 	old.kill()
 	p := c.successor(old)
 	p.exec("insert into t values ('a')")

@@ -11,6 +11,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -34,7 +35,8 @@ func TestStandbyOfDroppedGroupDoesNotAcknowledge(t *testing.T) {
 	copyOf := func(group, replica uint64) shard.Copy {
 		return shard.Copy{
 			GroupID: group, Replica: replica, Epoch: 1, History: 1, Leader: members[0], Members: members,
-			HasLease: func() bool { return true }, Notify: func() {},
+			FailoverAfter: func() time.Duration { return 0 },
+			HasLease:      func() bool { return true }, Notify: func() {},
 		}
 	}
 	led := make(chan error, 1) // Lead returns when a standby has acknowledged a commit

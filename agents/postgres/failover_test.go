@@ -11,6 +11,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5/pgconn"
 )
@@ -196,6 +197,39 @@ func TestHandOverEndsSessionsThatNeverEnd(t *testing.T) {
 	c.awaitOutput("shard show pg/0", "planned hand-over from "+old.name)
 }
 
+func TestSessionsOutlastPauseOfNode(t *testing.T) {
+	for name, configure := range map[string]func(*machine){"module": nil, "no module": withoutModule} {
+		t.Run(name, func(t *testing.T) {
+			c := startCluster(t, configure)
+			p := c.healthy()
+			session := p.session()
+			c.must(p.cairn.Process.Signal(syscall.SIGSTOP))
+			resume := time.AfterFunc(3500*time.Millisecond, func() { _ = p.cairn.Process.Signal(syscall.SIGCONT) })
+			<-time.After(1500 * time.Millisecond) // longer than any lease
+			c.must(p.check("/primary"))
+			_, err := query(session, "insert into t values ('a')")
+			if c.must(err); resume.Stop() {
+				t.Fatal("the primary has committed without a lease")
+			}
+			c.awaitRows("a")
+			if c.primary() != p {
+				t.Error("the primary was replaced")
+			}
+		})
+	}
+}
+
+func TestFormerPrimaryIsShutDownCleanly(t *testing.T) {
+	c := startCluster(t, nil)
+	old := c.healthy()
+	c.must(old.cairn.Process.Signal(syscall.SIGSTOP))
+	c.successor(old).exec("insert into t values ('new')")
+	c.must(old.cairn.Process.Signal(syscall.SIGCONT))
+	c.awaitRows("new")
+	old.wantLog("shutting down the primary", 1)
+	old.wantLog("killing the primary", 0)
+}
+
 func TestWokenPrimaryRefusesReads(t *testing.T) {
 	c := startCluster(t, nil)
 	old := c.primary()
@@ -265,7 +299,7 @@ func TestHungPrimaryIsReplaced(t *testing.T) {
 	old := c.primary()
 	c.must(syscall.Kill(old.postmaster(), syscall.SIGSTOP))
 	old.signal("postgres: ", syscall.SIGSTOP)
-	c.awaitOutput("shard show pg/0", "did not answer for 4s")
+	c.awaitOutput("shard show pg/0", "did not answer for 9s")
 	c.healthy().exec("insert into t values ('new')")
 	c.awaitRows("new")
 }

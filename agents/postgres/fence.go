@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"syscall"
 	"time"
 
@@ -27,7 +28,9 @@ func (in *instance) fence(ctx context.Context, e shard.Epoch) (shard.Held, error
 
 // accept ends the replication of earlier epochs, in both directions, and then records the epoch.
 func (in *instance) accept(ctx context.Context, e shard.Epoch) error {
+	p := in.primary.Load()
 	in.stopTask()
+	in.shutDownFenced(ctx, p)
 	if err := in.killPrimary(ctx); err != nil {
 		return err
 	}
@@ -59,6 +62,33 @@ func (in *instance) disconnect(ctx context.Context) error {
 		return fmt.Errorf("stop the WAL receiver: %w", err)
 	}
 	return nil
+}
+
+// shutDownFenced tries a fast shutdown of a primary that has lost its role, if the module keeps its clients out. They
+// then get a proper error, and the server needs no crash recovery. p may be nil. The caller kills what is left.
+//
+// A commit that waits for standbys never ends by itself, and the next leader may need this copy. So the sessions get
+// only sessionsExitTimeout, and the last checkpoint only fencedStopTimeout.
+func (in *instance) shutDownFenced(ctx context.Context, p *primary) {
+	if p == nil || !p.hasModule.Load() || p.leads() || !in.server.running() || in.state.Load().Paused {
+		return // a paused shard would refuse the rewind that the checkpoint makes necessary
+	}
+	if in.configure(role{keepsWAL: true}) != nil {
+		return
+	}
+	limit := fencedStopTimeout
+	if deadline, ok := ctx.Deadline(); ok { // leave most of the call's time for the rest of it
+		limit = min(limit, time.Until(deadline)/4)
+	}
+	in.log.Info("shutting down the primary", "reason", "its epoch has ended")
+	in.killed = true
+	in.server.signal(syscall.SIGINT)
+	start := time.Now()
+	_ = poll(ctx, func() (bool, error) { // after an error, the server is killed
+		in.server.signalAll("walsender", syscall.SIGTERM) // they would wait for standbys that follow another primary
+		stuck := time.Since(start) > sessionsExitTimeout && slices.ContainsFunc(in.server.inspect(), process.isSession)
+		return !in.server.running() || stuck || time.Since(start) > limit, nil
+	})
 }
 
 // killPrimary kills the server if it may be a primary. A shutdown would wait for sessions and standbys.

@@ -26,6 +26,11 @@ import (
 //
 // An error is an answer. It shows that an administrator has taken something from the agent, such as a connection slot.
 
+// unresponsiveAfter returns how long the server may fail to answer. A primary also gets failover_after.
+func (in *instance) unresponsiveAfter() time.Duration {
+	return in.agent.cfg.UnresponsiveAfter + in.primary.Load().failoverAfter()
+}
+
 // watchPostmaster keeps instance.hung up to date until ctx ends. The agent's sessions cannot show that the postmaster
 // hangs: they are open already.
 func (in *instance) watchPostmaster(ctx context.Context) {
@@ -49,7 +54,7 @@ func (in *instance) watchPostmaster(ctx context.Context) {
 // down: then its work is to refuse clients.
 func (in *instance) awaitPostmaster(answered <-chan struct{}) (pid int, hung bool) {
 	before := readProcess(in.server.readPIDFile().pid)
-	for waited := time.Duration(0); waited < in.agent.cfg.UnresponsiveAfter; {
+	for waited := time.Duration(0); waited < in.unresponsiveAfter(); {
 		select {
 		case <-answered:
 			return 0, false
@@ -103,7 +108,7 @@ func (p *primary) watchConnections(ctx context.Context) error {
 	for wait(ctx, tick) == nil {
 		if p.in.isHung() && !p.in.state.Load().Paused {
 			return fmt.Errorf("the primary was stopped because it did not answer for %s: it accepts no connections",
-				p.in.agent.cfg.UnresponsiveAfter)
+				p.in.unresponsiveAfter())
 		}
 	}
 	return ctx.Err()
@@ -157,7 +162,7 @@ func (p *primary) checkWAL(ctx context.Context, conn *pgx.Conn, flushed bool) er
 	if p.walStall += tick; !waits || p.in.state.Load().Paused {
 		p.walStall = 0
 	}
-	if limit := busyFactor * p.in.agent.cfg.UnresponsiveAfter; p.walStall >= limit {
+	if limit := busyFactor*p.in.agent.cfg.UnresponsiveAfter + p.failoverAfter(); p.walStall >= limit {
 		return fmt.Errorf("%w for %s: check its disk", errWALStalled, limit)
 	}
 	return nil

@@ -16,8 +16,12 @@ const (
 	watchdogInterval = 20 * time.Millisecond
 	// firstLeaseWait is the time that the node has to send the first lease after Lead has returned.
 	firstLeaseWait = 100 * time.Millisecond
-	// leaseGrace is how long a primary stays fenced without a lease before it is killed. Usually the next leader ends it earlier.
+	// leaseGrace, plus failover_after, is how long a primary stays fenced without a lease before it is stopped. Usually
+	// the next leader ends it earlier.
 	leaseGrace = 2 * time.Second
+	// sessionsExitTimeout and fencedStopTimeout limit the shutdown of such a primary.
+	sessionsExitTimeout = 500 * time.Millisecond
+	fencedStopTimeout   = 5 * time.Second
 	// defaultUnresponsiveAfter is longer than the stalls of a busy machine. A needless failover ends all sessions.
 	defaultUnresponsiveAfter = 5 * time.Second
 	// queryTimeout limits connections and queries that take milliseconds on a healthy server.

@@ -36,10 +36,11 @@ type primary struct {
 	hasModule atomic.Bool // the server has loaded the module, so it fences itself
 	members   atomic.Pointer[shard.Copy]
 
-	lacksSlots atomic.Bool // some members have none
+	leasedAt   atomic.Pointer[time.Time] // when the watchdog last saw the lease; nil: never
+	lacksSlots atomic.Bool               // some members have none
 }
 
-// watchPrimary starts the task. It kills the server if that hangs or stays without a lease.
+// watchPrimary starts the task. It stops the server if that hangs or stays without a lease.
 func (in *instance) watchPrimary(c shard.Copy) *primary {
 	p := &primary{in: in, epoch: c.Epoch, leads: c.HasLease, rule: quorumRule(c), quorumAt: time.Now()}
 	p.members.Store(&c)
@@ -53,6 +54,9 @@ func (in *instance) watchPrimary(c shard.Copy) *primary {
 		g.Go(func() error { return p.watchConnections(ctx) })
 		err := g.Wait()
 		in.primary.Store(nil)
+		if errors.Is(err, errNoLease) {
+			in.shutDownFenced(task, p)
+		}
 		if task.Err() == nil {
 			err = errors.Join(err, in.killPrimary(task))
 		}
@@ -61,24 +65,43 @@ func (in *instance) watchPrimary(c shard.Copy) *primary {
 	return p
 }
 
-// serves reports whether clients should use the primary.
-func (p *primary) serves() bool { return p != nil && p.open.Load() && p.leads() }
+// failoverAfter returns how long the other nodes wait for this primary. p may be nil.
+func (p *primary) failoverAfter() time.Duration {
+	if p == nil {
+		return 0
+	}
+	return p.members.Load().FailoverAfter()
+}
 
-// watchdog fails after leaseGrace without a lease. Until then, it freezes a server that lacks the module, and resumes it if the lease returns.
+// serves reports whether clients should use the primary. That includes the time in which they wait for its lease,
+// because a load balancer would otherwise end their sessions.
+func (p *primary) serves() bool {
+	if p == nil || !p.open.Load() {
+		return false
+	}
+	leasedAt := p.leasedAt.Load()
+	return p.leads() || leasedAt != nil && time.Since(*leasedAt) < p.failoverAfter()
+}
+
+var errNoLease = errors.New("the primary was stopped because it had no lease")
+
+// watchdog fails after leaseGrace plus failover_after without a lease. Until then, it freezes a server that lacks the
+// module, and resumes it if the lease returns. It counts its intervals, so that its own pauses do not count.
 func (p *primary) watchdog(ctx context.Context) error {
 	if err := poll(ctx, func() (bool, error) { return p.open.Load(), nil }); err != nil {
 		return err
 	}
-	frozen, leased := false, time.Now()
+	frozen, waited := false, time.Duration(0)
 	for interval := firstLeaseWait; wait(ctx, interval) == nil; {
-		switch {
+		switch waited += interval; {
 		case p.leads():
-			if leased = time.Now(); frozen {
+			p.leasedAt.Store(new(time.Now()))
+			if waited = 0; frozen {
 				frozen = false
 				p.in.server.signalAll("", syscall.SIGCONT)
 			}
-		case time.Since(leased) > leaseGrace:
-			return errors.New("the primary was stopped because it had no lease")
+		case waited > leaseGrace+p.failoverAfter():
+			return errNoLease
 		case !p.hasModule.Load():
 			frozen = true
 			p.in.server.signalAll("", syscall.SIGSTOP)
@@ -97,7 +120,8 @@ func (p *primary) monitor(ctx context.Context) error {
 	var lastUpkeep time.Time
 	var silent *silence // after the previous attempt, if that timed out
 	postmaster := p.in.server.readPIDFile().pid
-	for answered, limit := time.Now(), p.in.agent.cfg.UnresponsiveAfter; ctx.Err() == nil; {
+	for answered := time.Now(); ctx.Err() == nil; {
+		limit := p.in.unresponsiveAfter()
 		attempt, cancel := context.WithTimeout(ctx, limit/2)
 		conn, err := local.get(attempt)
 		if err == nil {

@@ -28,6 +28,8 @@ type role struct {
 	epoch shard.Epoch // likewise
 	rule  string      // synchronous_standby_names of a primary
 
+	keepsWAL bool // a former primary shuts down, and its checkpoint must not remove the WAL that a rewind needs
+
 	primary    string // endpoint that a standby streams from; empty: it is fenced
 	name, slot string // of that connection
 }
@@ -219,6 +221,9 @@ func (in *instance) parameters(r role, st *state) map[string]string {
 	}
 	maps.Copy(p, a.settings.Load().Parameters)
 	maps.Copy(p, fixedParameters)
+	if r.keepsWAL {
+		p["wal_keep_size"], p["max_slot_wal_keep_size"] = "1TB", "-1"
+	}
 	p["port"], p["primary_conninfo"], p["primary_slot_name"], p["synchronous_standby_names"] = fmt.Sprint(in.port), "", r.slot, noStandby
 	if r.primary != "" {
 		p["primary_conninfo"] = in.conninfo(r.primary, r.name, in.passfile())

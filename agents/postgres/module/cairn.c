@@ -35,8 +35,9 @@ void _PG_init(void);
 /* Words of the lease file. */
 #define DEADLINE 2
 #define EPOCHS 3
+#define WAIT (EPOCHS + 131072) /* in the shorter file of an older agent, the rest of the last page reads as 0 */
 
-/* A lease that is renewed late on a busy machine should delay clients, not fail them. */
+/* A lease that is renewed late on a busy machine should delay clients, not fail them. The word WAIT adds to this. */
 #define LEASE_WAIT_MS 250
 
 /* Longer than the agent takes to check a tablespace on all standbys. */
@@ -70,7 +71,7 @@ map_lease(void)
 
 	if (fd < 0)
 		return false;
-	mem = mmap(NULL, (EPOCHS + shard + 1) * sizeof(uint64_t), PROT_READ, MAP_SHARED, fd, 0);
+	mem = mmap(NULL, (WAIT + 1) * sizeof(uint64_t), PROT_READ, MAP_SHARED, fd, 0);
 	close(fd);
 	if (mem != MAP_FAILED)
 		words = mem;
@@ -91,20 +92,43 @@ has_lease(void)
 	return e != 0 && t.tv_sec * 1000000000ull + t.tv_nsec < words[DEADLINE] && words[EPOCHS + shard] == e;
 }
 
+/* keep_waiting sleeps briefly, unless the lease is not expected any more. It adds the time to *ms. */
+static bool
+keep_waiting(uint64_t *ms)
+{
+	int pause = *ms < LEASE_WAIT_MS ? 1 : 20; /* hundreds of sessions may wait on a machine that is short of CPU */
+	uint64_t patience = words == NULL || RecoveryInProgress() ? 0 : words[WAIT] / 1000000;
+
+	if (*ms >= LEASE_WAIT_MS + patience)
+		return false;
+	pg_usleep(pause * 1000L);
+	*ms += pause;
+	return true;
+}
+
+/* await_lease reports whether the server has its lease, or gets it back in time. It raises no error. */
+static bool
+await_lease(void)
+{
+	for (uint64_t ms = 0; !has_lease();)
+		if (!keep_waiting(&ms))
+			return false;
+	return true;
+}
+
 /* check raises an error unless the server may serve this session now. */
 static void
 check(void)
 {
 	if (!needs_lease_check())
 		return;
-	for (int ms = 0; RecoveryInProgress() ? unverified : !has_lease(); ms++)
+	for (uint64_t ms = 0; RecoveryInProgress() ? unverified : !has_lease();)
 	{
-		if (ms == LEASE_WAIT_MS)
+		if (!keep_waiting(&ms))
 			ereport(ERROR, errcode(ERRCODE_CANNOT_CONNECT_NOW),
 					RecoveryInProgress() ? errmsg("this server was the primary, and does not follow the new one yet") : errmsg("this server is not the leader: it has no lease"),
 					errhint("Connect to the current leader. \"cairn shard show\" names it."));
 		CHECK_FOR_INTERRUPTS();
-		pg_usleep(1000);
 	}
 	/* The death of the postmaster ends all waits for standbys, which makes their commits visible. */
 	if (!PostmasterIsAliveInternal())
@@ -141,7 +165,7 @@ on_transaction(XactEvent event, void *arg)
 		case XACT_EVENT_COMMIT:
 		case XACT_EVENT_PREPARE:
 			/* Without synchronous standbys, a commit counts only if the lease outlasted it. It cannot fail any more, so the client gets no answer. */
-			if (committing && GetConfigOption("synchronous_standby_names", false, false)[0] == '\0' && !has_lease())
+			if (committing && GetConfigOption("synchronous_standby_names", false, false)[0] == '\0' && !await_lease())
 			{
 				whereToSendOutput = DestNone;
 				ProcDiePending = InterruptPending = true;
