@@ -26,12 +26,14 @@ import (
 	"net"
 	"regexp"
 	"slices"
+	"time"
 
 	"google.golang.org/grpc/credentials"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/retention"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/shards"
@@ -77,6 +79,21 @@ type Config struct {
 	Restart func()
 	// ReplaceLost lets a node with an empty Store retire the previous node at its address, whose store is lost.
 	ReplaceLost bool
+	// SupportInterval is how often the node renews the support on which its leases rest, and SupportDuration how long
+	// that lasts. The defaults, 80 and 240 ms, adapt to slow links and busy machines. To avoid failovers, set the policy
+	// failover_after instead.
+	SupportInterval, SupportDuration time.Duration
+	// QuotaBytes is the size of the node's store at which the cluster stops accepting keys. Default: unlimited.
+	QuotaBytes int64
+	// CompactionMode and CompactionRetention limit the history of keys, like etcd's --auto-compaction-mode and
+	// --auto-compaction-retention: "periodic" with "30m", or "revision" with "1000". Default: all history is kept.
+	CompactionMode, CompactionRetention string
+	// SplitBytes and SplitQPS are the size and the requests per second at which a range of a sharded keyspace splits.
+	// By default, ranges split only by size.
+	SplitBytes int64
+	SplitQPS   float64
+	// WatchProgressInterval is how often idle watches get the progress notifications they asked for. Default: etcd's.
+	WatchProgressInterval time.Duration
 	// UnsafeTesting lets anyone who can reach the node inject disk and clock faults. Use it only in tests.
 	UnsafeTesting bool
 	// OTLPEndpoint is the URL of an OpenTelemetry collector that gets the node's traces over HTTP. Default: no traces. See docs/monitoring.md.
@@ -116,10 +133,16 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 	if err != nil {
 		return nil, err
 	}
+	keep, err := retention.Parse(cmp.Or(cfg.CompactionMode, "periodic"), cmp.Or(cfg.CompactionRetention, "0"))
+	if err != nil {
+		return nil, fmt.Errorf("Config.CompactionMode and Config.CompactionRetention: %w", err)
+	}
 	listen := cmp.Or(cfg.Listen, "127.0.0.1:7400")
 	c := node.Config{
 		StoreDir: cfg.Store, Name: cfg.Name, Listen: listen, Advertise: cfg.Advertise, Join: cfg.Join, BootstrapExpect: cfg.BootstrapExpect,
 		Locality: locality, Attributes: cfg.Attributes, ReplaceLost: cfg.ReplaceLost, UnsafeTesting: cfg.UnsafeTesting, Logger: cfg.Logger, Version: base.Release,
+		SupportInterval: cfg.SupportInterval, SupportDuration: cfg.SupportDuration, QuotaBytes: cfg.QuotaBytes,
+		Retention: keep, SplitBytes: cfg.SplitBytes, SplitQPS: cfg.SplitQPS, WatchProgressInterval: cfg.WatchProgressInterval,
 		Tracing:  tracing.Options{Endpoint: cfg.OTLPEndpoint},
 		Security: trust.Options{Token: cfg.Token, Insecure: cfg.Insecure, Hosts: cfg.Hosts, CertFile: cfg.CertFile, KeyFile: cfg.KeyFile, ClientCAFile: cfg.ClientCAFile},
 	}
@@ -194,6 +217,9 @@ var (
 		"--store": "Store", "--name": "Name", "--listen": "Listen", "--advertise": "Advertise", "--join": "Join", "--bootstrap-expect": "BootstrapExpect",
 		"CAIRN_TOKEN": "Token", "--insecure": "Insecure", "--san": "Hosts", "--cert": "CertFile", "--key": "KeyFile", "--client-ca": "ClientCAFile",
 		"--locality": "Locality", "--attribute": "Attributes", "--replace-lost": "ReplaceLost", "--otlp-endpoint": "OTLPEndpoint",
+		"--support-interval": "SupportInterval", "--support-duration": "SupportDuration", "--split-qps": "SplitQPS",
+		"--quota-backend-bytes": "QuotaBytes", "--split-bytes": "SplitBytes",
+		"--watch-progress-notify-interval": "WatchProgressInterval",
 	}
 )
 
