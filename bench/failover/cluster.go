@@ -60,7 +60,8 @@ func (c *cluster) start(i int) error {
 		return err
 	}
 	defer func() { _ = out.Close() }() // the child has its own descriptor
-	cmd := c.host.Command(i, slices.Concat([]string{c.system.Binary()}, c.system.Args(c.layout, i), c.system.Flags)...)
+	args := c.host.listenBehindRelays(c.system.Args(c.layout, i))
+	cmd := c.host.Command(i, slices.Concat([]string{c.system.Binary()}, args, c.system.Flags)...)
 	cmd.Stdout, cmd.Stderr = out, out
 	cmd.SysProcAttr = peer.KillOnExit()
 	c.nodes[i] = cmd

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -22,6 +23,10 @@ type host struct {
 	netns.Network
 	dir     string
 	mounted []string
+
+	roundTrip time.Duration // between the nodes
+	relays    []net.Listener
+	behind    map[string]string // the targets of the relays
 }
 
 const (
@@ -29,9 +34,10 @@ const (
 	diskBytes      = 1 << 30 // sparse
 )
 
-func newHost(dir string) (*host, error) {
+func newHost(dir string, roundTrip time.Duration) (*host, error) {
 	pid := os.Getpid()
 	h := &host{Network: netns.Network{Name: "fo" + strconv.Itoa(pid), Subnet: "10.214." + strconv.Itoa(pid%250), Machines: peer.Nodes}, dir: dir}
+	h.roundTrip, h.behind = roundTrip, map[string]string{}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, err
 	}
@@ -66,6 +72,14 @@ func (h *host) layout() (l peer.Layout, err error) {
 		h.mounted = append(h.mounted, h.disk(i))
 		l.Client[i], l.Peer[i] = h.Address(i)+":7400", h.Address(i)+":7401"
 		l.Store[i] = filepath.Join(h.disk(i), "store")
+		if h.roundTrip > 0 {
+			if l.Client[i], err = h.relay(l.Client[i]); err == nil {
+				l.Peer[i], err = h.relay(l.Peer[i])
+			}
+		}
+		if err != nil {
+			return l, err
+		}
 	}
 	return l, nil
 }
@@ -80,6 +94,9 @@ func (h *host) unmount() (err error) {
 }
 
 func (h *host) close() error {
+	for _, l := range h.relays {
+		_ = l.Close()
+	}
 	return errors.Join(h.unmount(), h.Delete(), os.RemoveAll(h.dir))
 }
 

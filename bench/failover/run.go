@@ -25,6 +25,9 @@ type Fault struct {
 	undo   func(c *cluster, i int) error
 }
 
+// hiccup is a pause that should cause no election.
+const hiccup = 800 * time.Millisecond
+
 // Faults returns all faults.
 func Faults() []Fault {
 	ticker := func(c *cluster, i int) error { c.wait(i); return c.start(i) }
@@ -32,6 +35,9 @@ func Faults() []Fault {
 		{"kill", func(c *cluster, i int) error { return c.signal(i, syscall.SIGKILL) }, ticker},
 		{"pause", func(c *cluster, i int) error { return c.signal(i, syscall.SIGSTOP) },
 			func(c *cluster, i int) error { return c.signal(i, syscall.SIGCONT) }},
+		{"hiccup", func(c *cluster, i int) error {
+			return errors.Join(c.signal(i, syscall.SIGSTOP), wait(context.Background(), hiccup), c.signal(i, syscall.SIGCONT))
+		}, func(*cluster, int) error { return nil }},
 		{"cut", func(c *cluster, i int) error { return c.host.Cut(i) },
 			func(c *cluster, i int) error { return c.host.Connect(i) }},
 		{"stall", func(c *cluster, i int) error { return run("fsfreeze", "-f", c.host.disk(i)) },
@@ -42,22 +48,24 @@ func Faults() []Fault {
 
 // Suite is the configuration of a comparison.
 type Suite struct {
-	Systems []System
-	Faults  []Fault
-	Trials  int
-	Window  time.Duration // duration of a trial
-	Restart bool          // restart all nodes before each trial
-	Dir     string
-	Logf    func(format string, args ...any)
+	Systems   []System
+	Faults    []Fault
+	Trials    int
+	Window    time.Duration // duration of a trial
+	Restart   bool          // restart all nodes before each trial
+	RoundTrip time.Duration // between the nodes
+	Dir       string
+	Logf      func(format string, args ...any)
 }
 
 // Trial is the result of one fault.
 type Trial struct {
-	System  string        `json:"system"`
-	Fault   string        `json:"mode"`
-	Gap     time.Duration `json:"gap_ns"`
-	Slowest time.Duration `json:"slowest_put_ns"`
-	Failed  int           `json:"failed"`
+	System    string        `json:"system"`
+	Fault     string        `json:"mode"`
+	Gap       time.Duration `json:"gap_ns"`
+	Slowest   time.Duration `json:"slowest_put_ns"`
+	Failed    int           `json:"failed"`
+	NewLeader bool          `json:"new_leader"`
 }
 
 // Run runs the trials. The systems alternate.
@@ -68,7 +76,7 @@ func (s *Suite) Run(ctx context.Context) (trials []Trial, err error) {
 	if err := os.MkdirAll(s.Dir, 0o755); err != nil {
 		return nil, err
 	}
-	h, err := newHost(filepath.Join(s.Dir, "disks"))
+	h, err := newHost(filepath.Join(s.Dir, "disks"), s.RoundTrip)
 	if err != nil {
 		return nil, err
 	}
@@ -105,7 +113,8 @@ func (s *Suite) round(ctx context.Context, h *host, sys System, times int) (tria
 			if err != nil {
 				return trials, fmt.Errorf("%s: %w", m.Name, err)
 			}
-			s.Logf("%-12s %-6s no writes for %s, slowest put %s, %d failed", t.System, t.Fault, t.Gap.Round(time.Millisecond), t.Slowest.Round(time.Millisecond), t.Failed)
+			s.Logf("%-12s %-6s no writes for %s, slowest put %s, %d failed, new leader: %t",
+				t.System, t.Fault, t.Gap.Round(time.Millisecond), t.Slowest.Round(time.Millisecond), t.Failed, t.NewLeader)
 			trials = append(trials, t)
 		}
 	}
@@ -139,7 +148,8 @@ func (s *Suite) trial(ctx context.Context, c *cluster, w *load, m Fault) (Trial,
 	err = wait(ctx, s.Window)
 	longestGap, slowest, failed := w.longestGap(start, time.Now())
 	err = errors.Join(err, m.undo(c, i), c.ready(ctx))
-	return Trial{c.system.Name, m.Name, longestGap, slowest, failed}, err
+	next, errLeader := c.system.Leader(ctx, c.layout)
+	return Trial{c.system.Name, m.Name, longestGap, slowest, failed, next != i}, errors.Join(err, errLeader)
 }
 
 func wait(ctx context.Context, d time.Duration) error {

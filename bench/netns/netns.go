@@ -14,6 +14,9 @@ import (
 
 const commandTimeout = 20 * time.Second
 
+// Host is the number by which Network.Address knows this process.
+const Host = 253
+
 // Network is a set of machines, numbered from 0.
 type Network struct {
 	Name     string // prefix of the names of namespaces and links: at most 12 bytes
@@ -25,7 +28,7 @@ type Network struct {
 func (n Network) Create() error {
 	commands := [][]string{
 		{"link", "add", n.bridge(), "type", "bridge"},
-		{"addr", "add", n.Address(253) + "/24", "dev", n.bridge()},
+		{"addr", "add", n.Address(Host) + "/24", "dev", n.bridge()},
 		{"link", "set", n.bridge(), "up"},
 	}
 	for i := range n.Machines {

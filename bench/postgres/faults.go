@@ -18,7 +18,7 @@ type fault struct {
 // action changes a cluster, given the machine of the primary before the fault.
 type action func(ctx context.Context, c *cluster, primary int) error
 
-func faults(outage time.Duration) []fault {
+func faults(outage time.Duration, cpuHogs int) []fault {
 	onPrimary := func(do func(*cluster, int) error) action {
 		return func(_ context.Context, c *cluster, i int) error { return do(c, i) }
 	}
@@ -31,6 +31,10 @@ func faults(outage time.Duration) []fault {
 		{"kill", signal(syscall.SIGKILL), func(_ context.Context, c *cluster, i int) error { return c.manager.boot(i) }},
 		{"pause", signal(syscall.SIGSTOP), signal(syscall.SIGCONT)},
 		{"cut", onPrimary((*cluster).Cut), onPrimary((*cluster).Connect)},
+		{"brief-pause", pauseMachine, nothing},
+		{"pause-manager", pauseManagers(true), nothing},
+		{"pause-others", pauseManagers(false), nothing},
+		{"overload", overload(outage, cpuHogs), nothing},
 		{"switchover", switchOver, nothing},
 		{metadataFault, func(ctx context.Context, c *cluster, _ int) error { return loseMetadata(ctx, c, outage) }, nothing},
 	}

@@ -30,10 +30,13 @@ const sandbox = `trap : INT; mkdir -p /run/netns && mount -t tmpfs netns /run/ne
 func main() {
 	var s suite
 	flag.IntVar(&s.runs, "runs", 9, "number of trials per fault and system; the metadata is lost once")
-	flag.DurationVar(&s.outage, "outage", 2*time.Minute, "time for which the metadata is lost")
+	flag.DurationVar(&s.outage, "outage", 2*time.Minute, "time for which the metadata is lost, or the overload lasts")
+	flag.IntVar(&s.cpuHogs, "hogs", 50, "number of processes that use the CPU during the overload")
 	flag.StringVar(&s.dir, "inside", "", "internal: run the trials in this `directory`")
 	systemNames := flag.String("systems", "cairn,patroni,patroni-tuned", "comma-separated `list` of systems")
-	faultNames := flag.String("faults", "kill-server,kill,pause,cut,switchover,metadata", "comma-separated `list` of faults")
+	faultNames := flag.String("faults",
+		"kill-server,kill,pause,cut,brief-pause,pause-manager,pause-others,switchover,metadata",
+		"comma-separated `list` of faults; run overload alone, because it affects all trials")
 	quick := flag.Bool("quick", false, "short for -runs 1 -outage 15s -systems cairn,patroni-tuned")
 	flag.Parse()
 	if *quick {
@@ -52,7 +55,7 @@ func run(ctx context.Context, s *suite, systemNames, faultNames string) (err err
 	if s.systems, err = choose(systems(), systemNames, func(s system) string { return s.name }); err != nil {
 		return fmt.Errorf("-systems: %w", err)
 	}
-	if s.faults, err = choose(faults(s.outage), faultNames, func(f fault) string { return f.name }); err != nil {
+	if s.faults, err = choose(faults(s.outage, s.cpuHogs), faultNames, func(f fault) string { return f.name }); err != nil {
 		return fmt.Errorf("-faults: %w", err)
 	}
 	if s.dir != "" {

@@ -21,6 +21,7 @@ type trial struct {
 	cpu           float64       // share of the machine that was busy during the measurement
 	missing       int           // acknowledged writes that were lost
 	restarted     bool          // the former primary did not become a standby until its machine was restarted
+	sessionLost   bool          // a session that was open before the fault has failed, or its server is no longer the primary
 	checked       bool          // false: the cluster did not heal, so missing is unknown
 }
 
@@ -47,7 +48,7 @@ func (m meter) share() float64 {
 // print writes a row for each fault and system that has trials.
 func (s *suite) print(out io.Writer, cpu meter) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(w, "FAULT\tSYSTEM\tTRIALS\tSECONDS WITHOUT WRITES\tWHILE HEALING\tMISSING WRITES\tRESTARTS\tCPU, %")
+	fmt.Fprintln(w, "FAULT\tSYSTEM\tTRIALS\tSECONDS WITHOUT WRITES\tWHILE HEALING\tMISSING WRITES\tSESSIONS LOST\tRESTARTS\tCPU, %")
 	for _, f := range s.faults {
 		for _, sys := range s.systems {
 			if trials := slices.DeleteFunc(slices.Clone(s.trials), func(t trial) bool { return t.fault != f.name || t.system != sys.name }); len(trials) > 0 {
@@ -63,10 +64,13 @@ func (s *suite) print(out io.Writer, cpu meter) error {
 // summarize returns the cells of a row.
 func summarize(trials []trial) string {
 	var gaps, later, shares []float64
-	var missing, restarts, unchecked int
+	var missing, sessions, restarts, unchecked int
 	for _, t := range trials {
 		gaps, later, shares = append(gaps, t.gap.Seconds()), append(later, t.laterGap.Seconds()), append(shares, 100*t.cpu)
 		missing += t.missing
+		if t.sessionLost {
+			sessions++
+		}
 		if t.restarted {
 			restarts++
 		}
@@ -78,7 +82,8 @@ func summarize(trials []trial) string {
 	if unchecked > 0 {
 		lost += fmt.Sprintf(" (%d not checked)", unchecked)
 	}
-	return fmt.Sprintf("%d\t%s\t%s\t%s\t%d\t%s", len(trials), spread(gaps, 2), spread(later, 1), lost, restarts, spread(shares, 0))
+	return fmt.Sprintf("%d\t%s\t%s\t%s\t%d\t%d\t%s",
+		len(trials), spread(gaps, 2), spread(later, 1), lost, sessions, restarts, spread(shares, 0))
 }
 
 func spread(values []float64, decimals int) string {

@@ -43,6 +43,7 @@ type suite struct {
 	faults  []fault
 	runs    int
 	outage  time.Duration
+	cpuHogs int
 	dir     string
 
 	clusters atomic.Int32 // created so far
@@ -147,6 +148,7 @@ func (s *suite) trial(ctx context.Context, sys system, c *cluster, f fault) erro
 		return err
 	}
 	primary, cpu := c.load.primary(), startMeter()
+	survived := c.holdSession(ctx, primary)
 	if err := f.inject(ctx, c, primary); err != nil {
 		return err
 	}
@@ -154,6 +156,7 @@ func (s *suite) trial(ctx context.Context, sys system, c *cluster, f fault) erro
 		return err
 	}
 	t := trial{system: sys.name, fault: f.name, gap: c.load.longestGap(cpu.start), cpu: cpu.share()}
+	t.sessionLost = !survived()
 	c.load.measure(false)
 	healing := time.Now()
 	err := f.heal(ctx, c, primary)

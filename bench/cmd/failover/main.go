@@ -25,8 +25,9 @@ func main() {
 	var faults, systems, save, cairnFlags string
 	flag.IntVar(&s.Trials, "trials", 9, "number of trials per fault and system")
 	flag.DurationVar(&s.Window, "window", 4*time.Second, "duration of a trial")
+	flag.DurationVar(&s.RoundTrip, "round-trip", 0, "round trip between the nodes")
 	flag.BoolVar(&s.Restart, "restart", false, "restart all nodes before each trial, to measure failover just after a start")
-	flag.StringVar(&faults, "faults", "kill,pause,cut,stall,stop", "comma-separated `list` of faults of the leader's node")
+	flag.StringVar(&faults, "faults", "kill,hiccup,pause,cut,stall,stop", "comma-separated `list` of faults of the leader's node")
 	flag.StringVar(&systems, "systems", "etcd,etcd-tuned,cairn", "comma-separated `list` of systems; the first is the reference")
 	flag.StringVar(&cairnFlags, "cairn-flags", "", "additional `flags` of cairn start, separated by spaces")
 	flag.StringVar(&save, "save", "", "write the trials as JSON to `file`")
