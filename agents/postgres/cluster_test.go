@@ -12,6 +12,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -436,6 +437,7 @@ func (m *machine) session() *pgx.Conn {
 	m.c.Helper()
 	conn, err := m.dial(0)
 	m.c.must(err)
+	m.c.Cleanup(func() { runtime.KeepAlive(conn) }) // the garbage collector would close it, and release its locks
 	return conn
 }
 
