@@ -202,6 +202,8 @@ func failoverAfterKey() Key {
 				return errors.New("it is not a time")
 			case d < 0:
 				return errors.New("it must not be negative")
+			case d > 0 && d < time.Millisecond:
+				return errors.New("it must be 0, or at least 1ms")
 			default:
 				placementOf(p).FailoverAfterMillis = new(millis(d))
 			}

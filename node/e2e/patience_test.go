@@ -310,6 +310,7 @@ func TestFailoverAfterChangesDuringOutage(t *testing.T) {
 	needMachines(t)
 	c := startSites(t, 3, 1, false)
 	c.wantOutput(`must not be negative(.|\n)*exit 2`, "policy set failover_after=-1s")
+	c.wantOutput(`at least 1ms(.|\n)*exit 2`, "policy set failover_after=500us")
 	c.wantOutput(`must be from 0 to 5m(.|\n)*exit 2`, "policy set failover_after=1000h")
 	c.wantOutput("set it with --keyspace orders", "policy set --shard orders/0 failover_after=1s")
 	c.wantOutput("exit 0", "policy set --keyspace orders failover_after=5m")
