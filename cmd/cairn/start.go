@@ -186,7 +186,9 @@ func (f *startFlags) register(c *cobra.Command) {
 	fs.StringVar(&f.compactKeep, "auto-compaction-retention", "0", "history to keep: `N` hours or a duration such as 30m; with mode revision, a number of revisions; 0: everything")
 	fs.BoolVar(&f.unsafeTesting, "unsafe-testing", false, "for tests only: allow anyone who can reach this node to inject disk and clock faults")
 	fs.DurationVar(&f.supportInterval, "support-interval", support.SupportInterval, "interval at which this node renews its support from other nodes, on which its leases depend")
-	fs.DurationVar(&f.supportDuration, "support-duration", support.SupportDuration, "how long that support lasts, and about how long a failover takes; at least twice the interval, at most "+support.SupportMaxDuration.String())
+	fs.DurationVar(&f.supportDuration, "support-duration", support.SupportDuration,
+		"how long that support lasts, and about how long a failover takes after a crash; "+
+			"at least twice the interval, at most "+support.SupportMaxDuration.String())
 	fs.DurationVar(&f.watchProgress, "watch-progress-notify-interval", watchhub.WatchProgressInterval, "interval of progress notifications on idle watches that requested them; at least "+node.WatchProgressLeast.String())
 	fs.StringVar(&f.logLevel, "log-level", "info", "log `LEVEL`: debug, info, warn or error")
 	fs.StringVar(&f.logFormat, "log-format", "text", "log `FORMAT`: text or json")
