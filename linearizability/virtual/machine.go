@@ -97,8 +97,7 @@ func (m *Machine) ResetConnections() {
 			continue
 		}
 		if s, ok := d.stream.(*socket); ok && s.connected && s.family == unix.AF_INET && s.err == 0 {
-			s.fail(unix.ECONNRESET)
-			m.k.afterFunc(keepAliveTimeout, func() { s.send(segment{kind: rst}) })
+			s.abandon(unix.ECONNRESET)
 		}
 	}
 }

@@ -38,7 +38,7 @@ const (
 	synRetransmission = time.Second
 	maxRetransmission = 2 * time.Minute
 	giveUpTimeout     = 15 * time.Minute
-	// keepAliveTimeout is the time after which an idle connection learns that its peer's machine was restarted.
+	// keepAliveTimeout is the time after which an idle connection learns that its peer has forgotten it.
 	keepAliveTimeout = 30 * time.Second
 )
 
@@ -151,7 +151,7 @@ func (s *socket) retransmit(seg segment) {
 	left := cmp.Or(s.userTimeout, giveUpTimeout) - time.Since(s.blockedSince)
 	if left <= 0 {
 		s.late = false
-		s.fail(unix.ETIMEDOUT)
+		s.abandon(unix.ETIMEDOUT)
 		return
 	}
 	s.timer.Reset(min(s.backoff, left))
@@ -193,6 +193,13 @@ func (s *socket) fail(err unix.Errno) {
 	s.err = cmp.Or(s.err, err)
 	s.dropQueue()
 	s.wake()
+}
+
+// abandon ends a connection without telling the peer, which learns of it from its next segment or keep-alive probe.
+func (s *socket) abandon(err unix.Errno) {
+	if s.fail(err); s.connected {
+		s.machine.k.afterFunc(keepAliveTimeout, func() { s.send(segment{kind: rst}) })
+	}
 }
 
 func (s *socket) dropQueue() {
