@@ -35,10 +35,10 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/retention"
 	"github.com/cairndb/cairn/node"
-	"github.com/cairndb/cairn/node/delivery"
+	"github.com/cairndb/cairn/node/authn"
+	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/tracing"
-	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -144,7 +144,7 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 		SupportInterval: cfg.SupportInterval, SupportDuration: cfg.SupportDuration, QuotaBytes: cfg.QuotaBytes,
 		Retention: keep, SplitBytes: cfg.SplitBytes, SplitQPS: cfg.SplitQPS, WatchProgressInterval: cfg.WatchProgressInterval,
 		Tracing:  tracing.Options{Endpoint: cfg.OTLPEndpoint},
-		Security: trust.Options{Token: cfg.Token, Insecure: cfg.Insecure, Hosts: cfg.Hosts, CertFile: cfg.CertFile, KeyFile: cfg.KeyFile, ClientCAFile: cfg.ClientCAFile},
+		Security: authn.Options{Token: cfg.Token, Insecure: cfg.Insecure, Hosts: cfg.Hosts, CertFile: cfg.CertFile, KeyFile: cfg.KeyFile, ClientCAFile: cfg.ClientCAFile},
 	}
 	self := cmp.Or(cfg.Advertise, listen)
 	if len(c.Join) == 0 {
@@ -157,7 +157,7 @@ func start(ctx context.Context, cfg Config) (*Node, error) {
 		c.Shards = append(c.Shards, shards.Group(g))
 	}
 	for _, name := range slices.Sorted(maps.Keys(cfg.Documents)) {
-		c.Receivers = append(c.Receivers, delivery.Receiver{Document: name, Configurable: cfg.Documents[name]})
+		c.Receivers = append(c.Receivers, configsync.Receiver{Document: name, Configurable: cfg.Documents[name]})
 	}
 	if cfg.Restart != nil {
 		c.Process = restarter(cfg.Restart)
@@ -234,7 +234,7 @@ func (e startError) Error() string {
 	})
 }
 
-// restarter implements delivery.Process. Cairn is upgraded together with the program that embeds it, so there are no other binaries.
+// restarter implements configsync.Process. Cairn is upgraded together with the program that embeds it, so there are no other binaries.
 type restarter func()
 
 func (r restarter) Restart(*metapb.RestartTarget) error { r(); return nil }

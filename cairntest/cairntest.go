@@ -39,8 +39,8 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/node"
+	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/pki"
-	"github.com/cairndb/cairn/node/trust"
 )
 
 const (
@@ -128,7 +128,7 @@ func StartConfig(t testing.TB, cfg Config) *Cluster {
 func (c *Cluster) configure(cfg *Config, dir string) {
 	c.t.Helper()
 	var addrs []string
-	var security trust.Options
+	var security authn.Options
 	if cfg.Secure {
 		security.Token = pki.NewToken().Text()
 	}

@@ -12,9 +12,9 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/pki"
-	"github.com/cairndb/cairn/node/systable"
-	"github.com/cairndb/cairn/node/trust"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 const year = 365 * 24 * time.Hour
@@ -41,7 +41,7 @@ func wantPresent(t *testing.T, what string, unixMicros int64) {
 // TestWrongClockIsNotStored: a node whose clock jumps, or is wrong from the start, serves with the time of the others.
 func TestWrongClockIsNotStored(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, 3, Config{UnsafeTesting: true, Security: trust.Options{Token: pki.NewToken().Text()}})
+	c := newTestCluster(t, 3, Config{UnsafeTesting: true, Security: authn.Options{Token: pki.NewToken().Text()}})
 	c.startAll()
 	c.awaitVoters()
 	c.awaitAgreedClocks()
@@ -64,7 +64,7 @@ func TestWrongClockIsNotStored(t *testing.T) {
 		_, certificate := c.certificate(admin, "app", time.Hour)
 		wantPresent(t, fault+": issue of a certificate", certificate.ExpiresUnixMicros-time.Hour.Microseconds())
 		token := retry(c, trustpb.NewTrustClient(admin).CreateToken, &trustpb.CreateTokenRequest{})
-		wantPresent(t, fault+": issue of a token", token.Record.ExpiresUnixMicros-trust.TokenLifetime.Microseconds())
+		wantPresent(t, fault+": issue of a token", token.Record.ExpiresUnixMicros-authn.TokenLifetime.Microseconds())
 	}
 	c.nodes[0].faults.wall.set(-year, 0, false)
 	use("a year behind")
@@ -79,7 +79,7 @@ func TestWrongClockIsNotStored(t *testing.T) {
 	c.eventually("the first token", func() error {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
-		kv, err := systable.Get(ctx, c.nodes[1].member.Load().router, systable.TokenKey(first.Record.Id))
+		kv, err := sysrecords.Get(ctx, c.nodes[1].member.Load().router, sysrecords.TokenKey(first.Record.Id))
 		if err == nil && kv.ModRevision == 0 {
 			t.Error("a token was deleted before its expiry")
 		}

@@ -15,13 +15,13 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/retention"
 	"github.com/cairndb/cairn/meta/watchhub"
-	"github.com/cairndb/cairn/node/delivery"
+	"github.com/cairndb/cairn/node/authn"
+	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/maintenance"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/tracing"
-	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
@@ -42,7 +42,7 @@ type Config struct {
 	// ReplaceLost joins as a new node, and retires the node that had this address before, whose store is lost.
 	ReplaceLost bool
 	// Security decides whether the node uses TLS, and with which certificates.
-	Security trust.Options
+	Security authn.Options
 	// Locality is the node's location, outermost tier first.
 	Locality []*metapb.LocalityTier
 	// Attributes are matched by placement constraints: ssd, gpu.
@@ -50,9 +50,9 @@ type Config struct {
 	// Shards lists the shard groups of the database for which this node has storage.
 	Shards []shards.Group
 	// Receivers take the settings of configuration documents, in addition to the storages of Shards.
-	Receivers []delivery.Receiver
+	Receivers []configsync.Receiver
 	// Process restarts the node for rolling restarts and upgrades. nil: they fail before they change anything.
-	Process delivery.Process
+	Process configsync.Process
 	// Tracing selects the collector of traces. The zero value turns tracing off.
 	Tracing tracing.Options
 	// Version is the semantic version of the binary.

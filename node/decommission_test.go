@@ -14,13 +14,13 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/pki"
-	"github.com/cairndb/cairn/node/trust"
 )
 
 // TestDecommissionedNodeFailsNoRequest writes through etcd's client, which follows no health checks by default.
 func TestDecommissionedNodeFailsNoRequest(t *testing.T) {
-	for name, security := range map[string]trust.Options{"insecure": {}, "secure": {Token: pki.NewToken().Text()}} {
+	for name, security := range map[string]authn.Options{"insecure": {}, "secure": {Token: pki.NewToken().Text()}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			c := newTestCluster(t, 4, Config{Security: security})

@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // The only replica of the range is down during the drop, and elects itself when it returns.
@@ -52,7 +52,7 @@ func TestDroppedRangeDoesNotReturn(t *testing.T) {
 	})
 	tombstones := func(want int) func() error {
 		return func() error {
-			got, err := systable.Tombstones(ctx, other.router)
+			got, err := sysrecords.Tombstones(ctx, other.router)
 			if err == nil && len(got) != want {
 				err = fmt.Errorf("got %d, want %d", len(got), want)
 			}

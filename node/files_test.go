@@ -5,13 +5,13 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/pki"
-	"github.com/cairndb/cairn/node/trust"
 )
 
 func TestDeletedCredentialsAreRestored(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, 1, Config{Security: trust.Options{Token: pki.NewToken().Text()}})
+	c := newTestCluster(t, 1, Config{Security: authn.Options{Token: pki.NewToken().Text()}})
 	c.startAll()
 	dir := filepath.Join(c.cfgs[0].StoreDir, "tls")
 	check(t, os.RemoveAll(dir))

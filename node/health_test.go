@@ -17,14 +17,14 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/membership"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // record reads a node's record from `sys`, through node 0.
 func (c *testCluster) record(id uint64) (*metapb.NodeRecord, error) {
 	ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
 	defer cancel()
-	nodes, err := systable.Nodes(ctx, c.nodes[0].member.Load().router)
+	nodes, err := sysrecords.Nodes(ctx, c.nodes[0].member.Load().router)
 	for _, r := range nodes {
 		if r.NodeId == id {
 			return r, nil
@@ -78,8 +78,8 @@ func TestFailedNodeServesUnderNewEpoch(t *testing.T) {
 	c := newTestCluster(t, 3, Config{})
 	c.startAll()
 	c.awaitVoters()
-	var policy systable.Txn
-	policy.PutMessage(systable.PolicyKey(0), &metapb.PolicyRecord{Cluster: &metapb.ClusterPolicy{FailedAfterMillis: 1000}})
+	var policy sysrecords.Txn
+	policy.PutMessage(sysrecords.PolicyKey(0), &metapb.PolicyRecord{Cluster: &metapb.ClusterPolicy{FailedAfterMillis: 1000}})
 	if _, err := policy.Commit(t.Context(), c.nodes[0].member.Load().router); err != nil {
 		t.Fatal(err)
 	}

@@ -27,13 +27,14 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/lending"
 	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/authn"
+	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/console"
-	"github.com/cairndb/cairn/node/delivery"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/maintenance"
 	"github.com/cairndb/cairn/node/membership"
-	"github.com/cairndb/cairn/node/ops"
+	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/placement"
 	"github.com/cairndb/cairn/node/ranges"
 	"github.com/cairndb/cairn/node/recorder"
@@ -42,7 +43,6 @@ import (
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/tracing"
-	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/node/watch"
 	"github.com/cairndb/cairn/transport"
 )
@@ -62,7 +62,7 @@ type Node struct {
 	lockedAt  base.Instant // when this process locked the store; the previous one had ended by then
 	diskBytes uint64       // size of the store's file system at the start; 0 if unknown
 	registry  *membership.Registry
-	creds     *trust.Credentials
+	creds     *authn.Credentials
 	joiner    *membership.Joiner
 	guard     *auth.Guard
 	tracer    *tracing.Tracer // nil: tracing is off
@@ -94,14 +94,14 @@ type member struct {
 	router      *router.Router
 	shards      *shards.Shards
 	members     *membership.Members
-	authority   *trust.Authority
+	authority   *authn.Authority
 	users       *auth.Store
 	leases      *lease.Leases
 	watches     *watch.Watches
 	ranges      *ranges.Controller
 	placement   *placement.Placement
-	delivery    *delivery.Delivery
-	ops         *ops.Manager
+	delivery    *configsync.Delivery
+	ops         *operations.Manager
 	maintenance *maintenance.Maintenance
 	console     *console.Console
 }
@@ -284,7 +284,7 @@ func (n *Node) newMember() (*member, error) {
 	if err != nil {
 		return nil, err
 	}
-	m.authority = trust.NewAuthority(n.creds, m.router, max(n.cfg.BootstrapExpect-1, n.cfg.others()))
+	m.authority = authn.NewAuthority(n.creds, m.router, max(n.cfg.BootstrapExpect-1, n.cfg.others()))
 	m.users = auth.NewStore(auth.StoreConfig{
 		Node:  self,
 		Guard: n.guard, Sys: m.router, Conn: m.transport.Conn, Down: m.members.Down, RolesFile: filepath.Join(n.cfg.StoreDir, "roles"), Logger: log,
@@ -301,8 +301,8 @@ func (n *Node) newMember() (*member, error) {
 	}, m.store, m.router, m.transport, n.registry, m.shards)
 	m.placement = placement.New(placement.Config{Node: self, Events: m.events, Passes: m.passes, UnixMicros: micros, Logger: log}, m.store, m.router, m.members, m.shards)
 	m.delivery = n.newDelivery(m)
-	m.ops = ops.New(ops.Config{
-		Node: self, Cluster: ops.NewCluster(m.router, nodeStatus{m.members, m, self}), Store: opsStore{m.store, m.shards, m.transport.Peers}, Status: n.server.Status,
+	m.ops = operations.New(operations.Config{
+		Node: self, Cluster: operations.NewCluster(m.router, nodeStatus{m.members, m, self}), Store: opsStore{m.store, m.shards, m.transport.Peers}, Status: n.server.Status,
 		Targets: m.delivery.Targets, Tracer: n.tracer, Events: m.events, UnixMicros: micros, Logger: log,
 		Founders: n.cfg.BootstrapExpect,
 	})
@@ -415,7 +415,7 @@ func (n *Node) Ready() <-chan struct{} { return n.ready }
 func (n *Node) NotMember() error { return n.joiner.NotMember() }
 
 // Delivery returns the settings of this node. Call it only after Ready.
-func (n *Node) Delivery() *delivery.Delivery { return n.member.Load().delivery }
+func (n *Node) Delivery() *configsync.Delivery { return n.member.Load().delivery }
 
 // Fatal returns a channel that receives at most one error. After it the node serves nothing and should be stopped.
 func (n *Node) Fatal() <-chan error { return n.fatal }

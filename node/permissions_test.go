@@ -40,10 +40,10 @@ import (
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/pki"
 	"github.com/cairndb/cairn/node/rest"
-	"github.com/cairndb/cairn/node/trust"
 )
 
 // permissionsFile lists the permissions of every method and route, so that a review sees each change.
@@ -329,9 +329,9 @@ func (c *testCluster) joiner(admin *grpc.ClientConn) credentials.TransportCreden
 	log := slog.New(slog.DiscardHandler)
 	registry, err := membership.OpenRegistry(engine.NewMem(), log)
 	check(c.t, err)
-	options := trust.Options{Token: retry(c, trustpb.NewTrustClient(admin).CreateToken, &trustpb.CreateTokenRequest{}).Token}
+	options := authn.Options{Token: retry(c, trustpb.NewTrustClient(admin).CreateToken, &trustpb.CreateTokenRequest{}).Token}
 	options.EnsureDefaults()
-	creds, err := trust.Open(trust.Config{
+	creds, err := authn.Open(authn.Config{
 		Options: options, StoreDir: c.t.TempDir(), Host: "127.0.0.1", New: true, Identity: func() *metapb.StoreIdentity { return &metapb.StoreIdentity{} },
 		Registry: registry, Now: time.Now, Logger: log,
 	})

@@ -20,9 +20,9 @@ import (
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/server"
-	"github.com/cairndb/cairn/node/trust"
 )
 
 // exposed reports whether other machines can reach the node.
@@ -48,7 +48,7 @@ func (n *Node) openCredentials() (err error) {
 			"cairn token create --bootstrap), or use --insecure for a cluster without TLS"}
 	}
 	host, _, _ := net.SplitHostPort(cfg.Advertise) // validated
-	n.creds, err = trust.Open(trust.Config{
+	n.creds, err = authn.Open(authn.Config{
 		Options: cfg.Security, StoreDir: cfg.StoreDir, Host: host, Exposed: cfg.exposed(), New: isNew, Identity: n.disk.Identity, Registry: n.registry,
 		OnRemoved: n.onRemoved, Now: func() time.Time { return time.UnixMicro(n.clock.UnixMicros()) },
 		Earliest: func() time.Time { return time.UnixMicro(n.clock.EarliestMicros()) }, Logger: cfg.Logger,
@@ -159,7 +159,7 @@ func withSocketPath(storeDir string, use func(string) error) error {
 // tokenMembers implements server.Members. It admits only nodes whose token has a use left.
 type tokenMembers struct {
 	*membership.Members
-	authority *trust.Authority
+	authority *authn.Authority
 }
 
 // Join implements server.Members.
@@ -175,7 +175,7 @@ func (m tokenMembers) Join(ctx context.Context, req *clusterpb.JoinRequest) (*cl
 
 // trustService implements trustpb.TrustServer. An emergency rotation also ends the tokens of logins, whose keys are on the same disks as the CA's.
 type trustService struct {
-	*trust.Authority
+	*authn.Authority
 	users *auth.Store
 }
 

@@ -31,9 +31,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/pki"
-	"github.com/cairndb/cairn/node/trust"
 )
 
 func check(t *testing.T, err error) {
@@ -163,7 +163,7 @@ func (c *testCluster) load(creds credentials.TransportCredentials) (seen []atomi
 
 func TestCertificatesChangeUnderLoad(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, 3, Config{Security: trust.Options{Token: pki.NewToken().Text(), Lifetime: 4 * time.Second}})
+	c := newTestCluster(t, 3, Config{Security: authn.Options{Token: pki.NewToken().Text(), Lifetime: 4 * time.Second}})
 	c.startAll()
 	c.awaitVoters()
 	admin := c.admin(0)
@@ -261,16 +261,16 @@ func (c *testCluster) wantWaiting(i int, text string) {
 
 func TestJoinByToken(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, 1, Config{Security: trust.Options{Secure: true}})
+	c := newTestCluster(t, 1, Config{Security: authn.Options{Secure: true}})
 	c.cfgs[0].StoreDir = filepath.Join(c.cfgs[0].StoreDir, strings.Repeat("long", 30)) // too long for the address of a socket
 	c.startAll()
-	for name, want := range map[string]fs.FileMode{".": 0o700, "tls": 0o700, "tls/state": 0o600, AdminSocket: 0o600, trust.TokenFile: 0o600} {
+	for name, want := range map[string]fs.FileMode{".": 0o700, "tls": 0o700, "tls/state": 0o600, AdminSocket: 0o600, authn.TokenFile: 0o600} {
 		if info, err := os.Stat(filepath.Join(c.cfgs[0].StoreDir, name)); err != nil || info.Mode().Perm() != want {
 			t.Errorf("%s: got %v, %v; want mode %o", name, info, err, want)
 		}
 	}
 	ca := trustpb.NewTrustClient(c.admin(0))
-	first, err := os.ReadFile(filepath.Join(c.cfgs[0].StoreDir, trust.TokenFile))
+	first, err := os.ReadFile(filepath.Join(c.cfgs[0].StoreDir, authn.TokenFile))
 	check(t, err)
 	c.awaitReady(c.add(withToken(string(first))))
 	c.awaitRefusal(c.dial(1, insecure.NewCredentials()))
@@ -305,7 +305,7 @@ func TestJoinByToken(t *testing.T) {
 
 func TestSecureRunningCluster(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, 3, Config{Security: trust.Options{Insecure: true}})
+	c := newTestCluster(t, 3, Config{Security: authn.Options{Insecure: true}})
 	c.startAll()
 	c.awaitVoters()
 	plain := c.dial(0, insecure.NewCredentials())
@@ -366,8 +366,8 @@ func TestSecureByDefaultOutsideLoopback(t *testing.T) {
 	}{
 		{Config{Advertise: elsewhere}, clusterpb.Security_SECURITY_TLS},
 		{Config{}, clusterpb.Security_SECURITY_LOOPBACK},
-		{Config{Security: trust.Options{Token: pki.NewToken().Text()}}, clusterpb.Security_SECURITY_TLS},
-		{Config{Advertise: elsewhere, Security: trust.Options{Insecure: true}}, clusterpb.Security_SECURITY_INSECURE},
+		{Config{Security: authn.Options{Token: pki.NewToken().Text()}}, clusterpb.Security_SECURITY_TLS},
+		{Config{Advertise: elsewhere, Security: authn.Options{Insecure: true}}, clusterpb.Security_SECURITY_INSECURE},
 	} {
 		c.cfg.StoreDir = store
 		if got, err := start(c.cfg); err != nil || got != c.want {
@@ -386,7 +386,7 @@ func TestSecureByDefaultOutsideLoopback(t *testing.T) {
 	check(t, err)
 	file := filepath.Join(t.TempDir(), "ca.crt")
 	check(t, os.WriteFile(file, pki.EncodeCertificates(ca.Certificate.Raw), 0o600))
-	_, err = start(Config{StoreDir: c.cfgs[0].StoreDir, Security: trust.Options{ClientCAFile: file}})
+	_, err = start(Config{StoreDir: c.cfgs[0].StoreDir, Security: authn.Options{ClientCAFile: file}})
 	wantError(t, err, "have no effect")
 }
 
@@ -405,7 +405,7 @@ func TestIssuedFilesVerifyOwnCertificate(t *testing.T) {
 		check(t, os.WriteFile(file, data, 0o600))
 		return file
 	}
-	c := newSecureNode(t, Config{Security: trust.Options{
+	c := newSecureNode(t, Config{Security: authn.Options{
 		CertFile: write(pki.EncodeCertificates(leaf)), KeyFile: write(private), ClientCAFile: write(pki.EncodeCertificates(ca.Certificate.Raw)),
 	}})
 	cfg, _ := c.certificate(c.admin(0), "app", 0)

@@ -11,13 +11,13 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/node/delivery"
+	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/membership"
-	"github.com/cairndb/cairn/node/ops"
+	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/server"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/shard"
 	"github.com/cairndb/cairn/transport"
@@ -75,14 +75,14 @@ func (n *Node) record() *metapb.NodeRecord {
 	}
 }
 
-// opsStore implements ops.Store. The leadership of a shard changes hands by a planned hand-over.
+// opsStore implements operations.Store. The leadership of a shard changes hands by a planned hand-over.
 type opsStore struct {
 	*store.Store
 	shards *shards.Shards
 	peers  func() []transport.PeerStatus
 }
 
-// Transfer implements ops.Store. It does nothing while the replica's node is unreachable, because clients would wait until the transfer times out.
+// Transfer implements operations.Store. It does nothing while the replica's node is unreachable, because clients would wait until the transfer times out.
 // The same holds for a copy of a shard that lags, unless its storage waits for it before the leader stops.
 func (s opsStore) Transfer(ctx context.Context, id base.RangeID, to base.ReplicaID, force bool) {
 	st, _ := s.State(id)
@@ -100,10 +100,10 @@ func (s opsStore) Transfer(ctx context.Context, id base.RangeID, to base.Replica
 	}
 }
 
-// Obstacle implements ops.Store.
+// Obstacle implements operations.Store.
 func (s opsStore) Obstacle(id base.RangeID, to base.NodeID) string { return s.shards.Obstacle(id, to) }
 
-// Lags implements ops.Store.
+// Lags implements operations.Store.
 func (s opsStore) Lags(ctx context.Context, id base.RangeID, to base.NodeID) bool {
 	st, _ := s.State(id)
 	if st.Descriptor.GetShard() == nil {
@@ -157,14 +157,14 @@ func (m *member) storeMetrics(d *store.Disk) *clusterpb.StoreMetrics {
 	}
 }
 
-// nodeStatus implements ops.Members. The status of this node needs no call.
+// nodeStatus implements operations.Members. The status of this node needs no call.
 type nodeStatus struct {
 	*membership.Members
 	m    *member
 	self base.NodeID
 }
 
-// NodeStatus implements ops.Members.
+// NodeStatus implements operations.Members.
 func (s nodeStatus) NodeStatus(ctx context.Context, node base.NodeID, ranges bool) (*clusterpb.NodeStatusResponse, error) {
 	if node != s.self {
 		return s.Members.NodeStatus(ctx, node, ranges)
@@ -239,9 +239,9 @@ func (m *member) groupShards(ctx context.Context) map[string]uint32 {
 	if m.router.CheckLeads(base.RangeSys) != nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, ops.StatusTimeout) // in case the replica is removed just now
+	ctx, cancel := context.WithTimeout(ctx, operations.StatusTimeout) // in case the replica is removed just now
 	defer cancel()
-	records, _ := systable.Keyspaces(ctx, systable.Serializable(m.router)) // on failure, this scrape lacks the series
+	records, _ := sysrecords.Keyspaces(ctx, sysrecords.Serializable(m.router)) // on failure, this scrape lacks the series
 	out := make(map[string]uint32)
 	for _, r := range records {
 		if r.ShardGroup != nil && r.State != metapb.KeyspaceState_KEYSPACE_STATE_DROPPING {
@@ -252,27 +252,27 @@ func (m *member) groupShards(ctx context.Context) map[string]uint32 {
 }
 
 // newDelivery connects the node's documents to their receivers.
-func (n *Node) newDelivery(m *member) *delivery.Delivery {
+func (n *Node) newDelivery(m *member) *configsync.Delivery {
 	receivers := slices.Clone(n.cfg.Receivers)
 	for _, g := range m.shards.Configurable() {
-		receivers = append(receivers, delivery.Receiver{
+		receivers = append(receivers, configsync.Receiver{
 			Document: cmp.Or(g.Document, g.Name), Group: g.Name, Configurable: g.Storage.(shard.Configurable), HandOver: m.shards.HandOverForRestart,
 		})
 	}
-	return delivery.New(delivery.Config{
+	return configsync.New(configsync.Config{
 		Incarnation: n.disk.Incarnation(), StoreDir: n.cfg.StoreDir, Receivers: receivers, Process: n.cfg.Process, Host: deliveryHost{m.shards, n, m.store},
 		Sys: m.router, Events: m.events, Logger: n.cfg.Logger,
 	})
 }
 
-// deliveryHost implements delivery.Host.
+// deliveryHost implements configsync.Host.
 type deliveryHost struct {
 	*shards.Shards
 	n     *Node
 	store *store.Store
 }
 
-// OwnRecord implements delivery.Host. The configuration is newer than the stored record, but the cluster has the last word on a default name.
+// OwnRecord implements configsync.Host. The configuration is newer than the stored record, but the cluster has the last word on a default name.
 func (h deliveryHost) OwnRecord() *metapb.NodeRecord {
 	r := h.n.record()
 	if !r.NameChosen {
@@ -281,7 +281,7 @@ func (h deliveryHost) OwnRecord() *metapb.NodeRecord {
 	return r
 }
 
-// SetClusterVersion implements delivery.Host.
+// SetClusterVersion implements configsync.Host.
 func (h deliveryHost) SetClusterVersion(v base.Version) error {
 	err := h.n.disk.SetClusterVersion(v)
 	if err == nil {

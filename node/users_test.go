@@ -32,9 +32,9 @@ import (
 	"github.com/cairndb/cairn/api/lockpb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/pki"
-	"github.com/cairndb/cairn/node/systable"
-	"github.com/cairndb/cairn/node/trust"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 func newSecureNode(t *testing.T, cfg Config) *testCluster {
@@ -353,7 +353,7 @@ func TestResponseToStolenCredentials(t *testing.T) {
 // TestRolesInACluster: tokens count on every node, and a node without a quorum still knows who may look at it.
 func TestRolesInACluster(t *testing.T) {
 	t.Parallel()
-	c := newTestCluster(t, 3, Config{Security: trust.Options{Token: pki.NewToken().Text()}})
+	c := newTestCluster(t, 3, Config{Security: authn.Options{Token: pki.NewToken().Text()}})
 	c.startAll()
 	admin, ctx := c.admin(0), t.Context()
 	c.addPassword(ctx, admin, "app", "root")
@@ -395,7 +395,7 @@ func TestSecretsOfSysAreHidden(t *testing.T) {
 	c.addPassword(t.Context(), admin, "app", "root")
 	wantError(t, errorOf(sys, c, pb.NewKVClient(c.dialAs(0, admin, "app")).Range, &pb.RangeRequest{Key: []byte("node/")}), "permission denied")
 	wantError(t, errorOf(sys, c, clusterpb.NewClusterClient(c.dialAs(0, admin, "viewer")).SafeToStop, &clusterpb.SafeToStopRequest{HoldMicros: 1}), "role operator")
-	cl, secret := c.etcd(clientv3.Config{TLS: c.tls(admin, "viewer", 0)}), string(systable.RealmKey(base.KeyspaceDefault))
+	cl, secret := c.etcd(clientv3.Config{TLS: c.tls(admin, "viewer", 0)}), string(sysrecords.RealmKey(base.KeyspaceDefault))
 	kv := pb.NewKVClient(cl.ActiveConnection())
 	wantError(t, errorOf(sys, c, kv.Range, &pb.RangeRequest{Key: []byte(secret)}), "permission denied")
 	wantError(t, errorOf(sys, c, kv.Txn, &pb.TxnRequest{Compare: []*pb.Compare{{Key: []byte(secret)}}}), "internal")
@@ -428,7 +428,7 @@ func TestSecretsOfSysAreHidden(t *testing.T) {
 			keys = append(keys, string(e.Kv.Key))
 		}
 	}
-	if last := slices.Max(keys); last >= systable.SecretPrefix {
+	if last := slices.Max(keys); last >= sysrecords.SecretPrefix {
 		t.Errorf("a viewer has read %q", last)
 	}
 }

@@ -19,8 +19,8 @@ import (
 	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/pki"
-	"github.com/cairndb/cairn/node/trust"
 )
 
 func newCert(e env) *cobra.Command {
@@ -49,7 +49,7 @@ The key never leaves this machine. The user's earlier certificates stay valid.`,
 		Args: cobra.ExactArgs(1),
 	}
 	dir := addOut(c)
-	ttl := c.Flags().Duration("ttl", trust.UserLifetime, "the certificate expires after `DURATION`")
+	ttl := c.Flags().Duration("ttl", authn.UserLifetime, "the certificate expires after `DURATION`")
 	c.ValidArgsFunction = completeCertificates(e, func(c *trustpb.CertificateRecord) string { return c.User })
 	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
 		record, err := issueCertificate(ctx, conn, args[0], *dir, e.out, *ttl)

@@ -23,11 +23,11 @@ import (
 	"github.com/cairndb/cairn/meta/retention"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node"
-	"github.com/cairndb/cairn/node/delivery"
+	"github.com/cairndb/cairn/node/authn"
+	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/tracing"
-	"github.com/cairndb/cairn/node/trust"
 	"github.com/cairndb/cairn/raftgroup/support"
 )
 
@@ -56,7 +56,7 @@ type startFlags struct {
 	logLevel, logFormat      string
 	pprof, otlpEndpoint      string
 	postgres                 string
-	security                 trust.Options
+	security                 authn.Options
 	configFiles              []string
 	binaries, restartCommand string
 	supervised               bool
@@ -308,11 +308,11 @@ func parseAgents(all []string) (out []shards.Group, err error) {
 }
 
 // parseConfigFiles parses document=NAME,path=FILE,reload=COMMAND. The command may contain commas.
-func parseConfigFiles(all []string) (out []delivery.Receiver, err error) {
+func parseConfigFiles(all []string) (out []configsync.Receiver, err error) {
 	var errs []error
 	for _, s := range all {
-		f := &delivery.File{}
-		r, rest := delivery.Receiver{Configurable: f}, ""
+		f := &configsync.File{}
+		r, rest := configsync.Receiver{Configurable: f}, ""
 		rest, f.Reload, _ = strings.Cut(s, ",reload=")
 		known := true
 		for part := range strings.SplitSeq(rest, ",") {

@@ -13,8 +13,8 @@ import (
 
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/node"
+	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/pki"
-	"github.com/cairndb/cairn/node/trust"
 )
 
 // tokenEnv holds the join token of cairn start. A flag would show it to every user of the machine.
@@ -50,8 +50,8 @@ With --bootstrap, the command needs no cluster: start all nodes of a new one wit
   export CAIRN_TOKEN=$(cairn token create --bootstrap)`,
 		Args: cobra.NoArgs,
 	}
-	ttl := c.Flags().Duration("ttl", trust.TokenLifetime, "the token expires after `DURATION`")
-	uses := c.Flags().Uint32("uses", trust.TokenUses, "admit at most `N` nodes")
+	ttl := c.Flags().Duration("ttl", authn.TokenLifetime, "the token expires after `DURATION`")
+	uses := c.Flags().Uint32("uses", authn.TokenUses, "admit at most `N` nodes")
 	bootstrap := c.Flags().Bool("bootstrap", false, "create the token of a cluster that does not exist yet")
 	c.MarkFlagsMutuallyExclusive("bootstrap", "ttl")
 	c.MarkFlagsMutuallyExclusive("bootstrap", "uses")
@@ -141,12 +141,12 @@ func expiry(unixMicros int64) string { return time.UnixMicro(unixMicros).UTC().F
 
 // showFirstToken tells the operator of a node that has just created a secure cluster how to add nodes. Only a terminal gets the token itself.
 func showFirstToken(e env, cfg *node.Config) {
-	path := filepath.Join(cfg.StoreDir, trust.TokenFile)
+	path := filepath.Join(cfg.StoreDir, authn.TokenFile)
 	info, err := os.Stat(path)
-	if err != nil || time.Since(info.ModTime()) > trust.TokenLifetime {
+	if err != nil || time.Since(info.ModTime()) > authn.TokenLifetime {
 		return
 	}
-	cfg.Logger.Info("other nodes can join with the token in this file", "file", path, "until", info.ModTime().Add(trust.TokenLifetime))
+	cfg.Logger.Info("other nodes can join with the token in this file", "file", path, "until", info.ModTime().Add(authn.TokenLifetime))
 	if token, err := os.ReadFile(path); err == nil && isTerminal(e.out) {
 		fmt.Fprintf(e.out, "\nTo add a node, run on its machine:\n\n  %s=%s \\\n    cairn start --store %s --advertise HOST:PORT --join %s\n\n",
 			tokenEnv, strings.TrimSpace(string(token)), cfg.StoreDir, cfg.Advertise)

@@ -18,8 +18,8 @@ import (
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/auth"
+	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/pki"
-	"github.com/cairndb/cairn/node/trust"
 )
 
 func newUser(e env) *cobra.Command {
@@ -73,7 +73,7 @@ role and another certificate. For a user whose certificate comes from your own C
 	}
 	role, keyspace := addRoleFlags(c, e)
 	dir := addOut(c)
-	ttl := c.Flags().Duration("ttl", trust.UserLifetime, "the certificate expires after `DURATION`")
+	ttl := c.Flags().Duration("ttl", authn.UserLifetime, "the certificate expires after `DURATION`")
 	runWithConn(c, e, changeTimeout, func(ctx context.Context, conn *grpc.ClientConn, args []string, out printer) error {
 		if err := pki.CheckUser(args[0]); err != nil {
 			return &usageError{[]error{err}}

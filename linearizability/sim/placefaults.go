@@ -52,7 +52,7 @@ func drawMember(least, most time.Duration) func(r *base.Rand, p *Plan, f *Fault)
 	}
 }
 
-// memberFault applies an event to a node's record, and later its opposite unless that is 0. Like node/ops, it does nothing if fewer than
+// memberFault applies an event to a node's record, and later its opposite unless that is 0. Like node/operations, it does nothing if fewer than
 // least nodes are active.
 func memberFault(e, back liveness.Event, least int) func(in *injector, f *Fault) (func(), bool) {
 	return func(in *injector, f *Fault) (func(), bool) {

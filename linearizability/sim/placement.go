@@ -271,7 +271,7 @@ func (w *world) relocate(r *rangeInfo, on ...base.NodeID) {
 	policy := scheduler.Policies(s.policy)
 	for _, n := range change.VotersOn(on...).Voters {
 		if own := s.record(n); own == nil || own.State != metapb.NodeState_NODE_STATE_ACTIVE || forbidden(&policy, r.ks, own) {
-			return // node/ops would refuse the operation
+			return // node/operations would refuse the operation
 		}
 		op.Voters = append(op.Voters, uint64(n))
 	}
@@ -285,7 +285,7 @@ func (w *world) relocate(r *rangeInfo, on ...base.NodeID) {
 	w.count("operations")
 }
 
-// stepOperations replaces node/ops: it completes operations, and removes decommissioned nodes without replicas.
+// stepOperations replaces node/operations: it completes operations, and removes decommissioned nodes without replicas.
 func (s *systemTable) stepOperations() {
 	w := s.w
 	for _, op := range s.ops {

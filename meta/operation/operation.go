@@ -1,6 +1,6 @@
 // Package operation implements what operators ask for: drain, decommission, relocate, and hold, which reserves nodes for a planned stop. Rollouts are in
 // meta/rollout. The package is stepped and pure: stored records and facts about nodes and ranges go in, records to write come out. The leader of `sys` runs it
-// (node/ops). Its successor continues from the records alone.
+// (node/operations). Its successor continues from the records alone.
 //
 // An operation moves nothing itself. It marks nodes, and the schedulers read the marks and the operations (meta/scheduler). It ends when the stored descriptors show
 // that it is done, or when it is cancelled.

@@ -21,7 +21,7 @@ type Known struct {
 }
 
 // Start returns the records that begin an operation with a new id. If the same operation is already active, it returns that one. Errors are *base.Refused. Whether the
-// operation is safe is not checked here: node/ops asks the planner.
+// operation is safe is not checked here: node/operations asks the planner.
 func Start(asked *metapb.Operation, id uint64, k *Known) (Change, error) {
 	op := &metapb.Operation{
 		OpId: id, Generation: 1, Kind: asked.Kind, State: running, Nodes: sorted(asked.Nodes), RangeId: asked.RangeId, Voters: sorted(asked.Voters),

@@ -433,7 +433,7 @@ func (n *node) heartbeat() *metapb.HeartbeatRequest {
 		Load: &metapb.NodeLoad{HasDatabase: true, DatabaseMicros: int64(micros), RequestsPerSecond: 500}}
 }
 
-// onAnswer does what node/delivery does.
+// onAnswer does what node/configsync does.
 func (n *node) onAnswer(m message) {
 	w := n.w
 	if n.core == nil || m.Incarnation != n.incarnation || w.now < n.pausedUntil {

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/accesspb"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // Some of etcd's clients log in only once, and rely on every use extending their token. A node extends a token in
@@ -54,8 +54,8 @@ func (e *extensions) takeUnsaved(now time.Time) *accesspb.TokenExtensions {
 func (s *Store) shareExtensions(ctx context.Context) error {
 	e := &s.cfg.Guard.extensions
 	if record := e.takeUnsaved(s.cfg.Guard.now()); record != nil {
-		var save systable.Txn
-		save.PutMessage(systable.TokenExtensionsKey(s.cfg.Node), record)
+		var save sysrecords.Txn
+		save.PutMessage(sysrecords.TokenExtensionsKey(s.cfg.Node), record)
 		if _, err := save.Commit(ctx, s.cfg.Sys); err != nil {
 			e.mu.Lock()
 			defer e.mu.Unlock()
@@ -72,13 +72,13 @@ func (s *Store) shareExtensions(ctx context.Context) error {
 
 // readExtensions gives the guard the extensions in `sys`. If a record has only expired ones, it returns a transaction
 // that deletes one such record.
-func (s *Store) readExtensions(ctx context.Context) (cleanup *systable.Txn, err error) {
-	start, end := systable.TokenExtensionsSpan()
-	kvs, err := systable.List(ctx, s.cfg.Sys, start, end)
+func (s *Store) readExtensions(ctx context.Context) (cleanup *sysrecords.Txn, err error) {
+	start, end := sysrecords.TokenExtensionsSpan()
+	kvs, err := sysrecords.List(ctx, s.cfg.Sys, start, end)
 	if err != nil {
 		return nil, err
 	}
-	records, err := systable.DecodeAll[accesspb.TokenExtensions](kvs)
+	records, err := sysrecords.DecodeAll[accesspb.TokenExtensions](kvs)
 	if err != nil {
 		return nil, err
 	}
@@ -89,11 +89,11 @@ func (s *Store) readExtensions(ctx context.Context) (cleanup *systable.Txn, err 
 		for id, expiry := range record.Expiries {
 			all[id] = max(all[id], expiry)
 		}
-		if string(kvs[i].Key) == string(systable.TokenExtensionsKey(s.cfg.Node)) {
+		if string(kvs[i].Key) == string(sysrecords.TokenExtensionsKey(s.cfg.Node)) {
 			own = record.Expiries
 		}
 		if len(record.Expiries) == 0 {
-			cleanup = &systable.Txn{}
+			cleanup = &sysrecords.Txn{}
 			cleanup.At(kvs[i].Key, kvs[i].ModRevision)
 			cleanup.Delete(kvs[i].Key)
 		}

@@ -12,17 +12,17 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/node/router/routertest"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 func TestTokenLastsWhileItIsUsed(t *testing.T) {
 	c := routertest.New(t, 1, func(*routertest.Node) {})
 	now, log := time.Unix(1e9, 0), slog.New(slog.DiscardHandler)
 	setPassword := func() {
-		var txn systable.Txn
+		var txn sysrecords.Txn
 		app := &accesspb.User{Name: "app", Password: &accesspb.Password{TokenKey: randomKey()}}
-		txn.PutMessage(systable.RealmKey(base.KeyspaceDefault), realmWith(app))
-		txn.Put(systable.RealmsChanged(), nil)
+		txn.PutMessage(sysrecords.RealmKey(base.KeyspaceDefault), realmWith(app))
+		txn.Put(sysrecords.RealmsChanged(), nil)
 		_, err := txn.Commit(c.Context(), c.Nodes[1].Router)
 		must(t, err)
 	}
@@ -89,8 +89,8 @@ func TestTokenLastsWhileItIsUsed(t *testing.T) {
 
 	now = now.Add(TokenLifetime)
 	share()
-	from, to := systable.TokenExtensionsSpan()
-	if left, err := systable.List(c.Context(), c.Nodes[1].Router, from, to); err != nil || len(left) > 0 {
+	from, to := sysrecords.TokenExtensionsSpan()
+	if left, err := sysrecords.List(c.Context(), c.Nodes[1].Router, from, to); err != nil || len(left) > 0 {
 		t.Errorf("after all tokens have expired: got %d records and %v, want none", len(left), err)
 	}
 }

@@ -25,14 +25,14 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/meta/liveness"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // StoreConfig configures a Store. All fields are required.
 type StoreConfig struct {
 	Node  base.NodeID
 	Guard *Guard
-	Sys   systable.KV
+	Sys   sysrecords.KV
 	// Conn returns a connection to a node, which may be this one.
 	Conn func(base.NodeID) grpc.ClientConnInterface
 	// Down reports whether the cluster suspects that a node has failed.
@@ -145,12 +145,12 @@ func (s *Store) enforces(revision int64) bool {
 
 // refresh makes the guard enforce all changes that were made before.
 func (s *Store) refresh(ctx context.Context) error {
-	last, err := systable.Get(ctx, s.cfg.Sys, systable.RealmsChanged())
+	last, err := sysrecords.Get(ctx, s.cfg.Sys, sysrecords.RealmsChanged())
 	if err != nil {
 		return err
 	}
 	if !s.enforces(last.ModRevision) {
-		realms, revision, err := systable.Realms(ctx, s.cfg.Sys)
+		realms, revision, err := sysrecords.Realms(ctx, s.cfg.Sys)
 		if err != nil {
 			return err
 		}
@@ -192,17 +192,17 @@ func (s *Store) Realm(ctx context.Context, ks base.KeyspaceID) (Realm, error) {
 
 // Realms reads all realms linearizably, sorted by keyspace.
 func (s *Store) Realms(ctx context.Context) ([]*accesspb.Realm, error) {
-	realms, _, err := systable.Realms(ctx, s.cfg.Sys)
+	realms, _, err := sysrecords.Realms(ctx, s.cfg.Sys)
 	return realms, err
 }
 
 func (s *Store) read(ctx context.Context, ks base.KeyspaceID) (r Realm, revision int64, err error) {
-	kv, err := systable.Get(ctx, s.cfg.Sys, systable.RealmKey(ks))
+	kv, err := sysrecords.Get(ctx, s.cfg.Sys, sysrecords.RealmKey(ks))
 	if err != nil {
 		return r, 0, err
 	}
 	r.Realm = &accesspb.Realm{}
-	err = systable.Decode(kv, r.Realm)
+	err = sysrecords.Decode(kv, r.Realm)
 	r.KeyspaceId = uint64(ks)
 	return r, kv.ModRevision, err
 }
@@ -225,19 +225,19 @@ func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm)
 		if err := checkGrowth(before, r.Realm); err != nil {
 			return err
 		}
-		if err := systable.RequireVersion(ctx, s.cfg.Sys, base.VersionSecurity); err != nil {
+		if err := sysrecords.RequireVersion(ctx, s.cfg.Sys, base.VersionSecurity); err != nil {
 			return err
 		}
 		r.Changes++
-		var t systable.Txn
-		t.At(systable.RealmKey(ks), revision)
-		t.PutMessage(systable.RealmKey(ks), r.Realm)
-		t.Put(systable.RealmsChanged(), nil)
+		var t sysrecords.Txn
+		t.At(sysrecords.RealmKey(ks), revision)
+		t.PutMessage(sysrecords.RealmKey(ks), r.Realm)
+		t.Put(sysrecords.RealmsChanged(), nil)
 		if done, err = t.Commit(ctx, s.cfg.Sys); err != nil {
 			return err
 		}
 	}
-	last, err := systable.Get(ctx, s.cfg.Sys, systable.RealmsChanged())
+	last, err := sysrecords.Get(ctx, s.cfg.Sys, sysrecords.RealmsChanged())
 	if err == nil && last.ModRevision > 0 {
 		err = s.spread(ctx, last.ModRevision)
 	}
@@ -297,10 +297,10 @@ func (s *Store) Forget(ctx context.Context) error {
 	}
 	for _, r := range realms {
 		ks := base.KeyspaceID(r.KeyspaceId)
-		dropped, err := systable.KeyspaceDropped(ctx, s.cfg.Sys, ks)
+		dropped, err := sysrecords.KeyspaceDropped(ctx, s.cfg.Sys, ks)
 		if dropped {
-			var t systable.Txn
-			t.Delete(systable.RealmKey(ks))
+			var t sysrecords.Txn
+			t.Delete(sysrecords.RealmKey(ks))
 			_, err = t.Commit(ctx, s.cfg.Sys)
 		}
 		if err != nil {
@@ -312,7 +312,7 @@ func (s *Store) Forget(ctx context.Context) error {
 
 // spread returns when all nodes that are not down enforce a revision. A node that joins later reads it before it serves.
 func (s *Store) spread(ctx context.Context, revision int64) error {
-	nodes, err := systable.Nodes(ctx, s.cfg.Sys)
+	nodes, err := sysrecords.Nodes(ctx, s.cfg.Sys)
 	if err != nil {
 		return err
 	}

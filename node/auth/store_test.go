@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/router/routertest"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // TestChangeReachesAllNodes runs stores that do not poll, so that only the change itself can inform them.
@@ -36,7 +36,7 @@ func TestChangeReachesAllNodes(t *testing.T) {
 		must(t, err)
 	}
 	for id := range stores {
-		put(systable.NodeKey(uint64(id)), routertest.Encode(&metapb.NodeRecord{NodeId: uint64(id), State: metapb.NodeState_NODE_STATE_ACTIVE}))
+		put(sysrecords.NodeKey(uint64(id)), routertest.Encode(&metapb.NodeRecord{NodeId: uint64(id), State: metapb.NodeState_NODE_STATE_ACTIVE}))
 	}
 	add := func(ctx context.Context, name string) error {
 		return stores[2].Change(ctx, base.KeyspaceDefault, func(r Realm) error { _ = r.AddUser(name, nil); return nil })
@@ -48,7 +48,7 @@ func TestChangeReachesAllNodes(t *testing.T) {
 	if err := add(c.Context(), "early"); !errors.As(err, new(*base.Refused)) {
 		t.Errorf("in a cluster that may have older nodes: got %v, want a refusal", err)
 	}
-	put(systable.ClusterVersionKey(), []byte(base.VersionSecurity.String()))
+	put(sysrecords.ClusterVersionKey(), []byte(base.VersionSecurity.String()))
 	must(t, add(c.Context(), "first"))
 	if !knows(1, "first") || !knows(2, "first") || !knows(3, "first") {
 		t.Error("a change has returned before all nodes enforce it")
@@ -94,8 +94,8 @@ func TestGrantsOfAllUsersAreLimited(t *testing.T) {
 		must(t, addUser(full, fmt.Sprint(i)))
 	}
 	for key, value := range map[string][]byte{
-		string(systable.ClusterVersionKey()):            []byte(base.VersionSecurity.String()),
-		string(systable.RealmKey(base.KeyspaceDefault)): routertest.Encode(full.Realm),
+		string(sysrecords.ClusterVersionKey()):            []byte(base.VersionSecurity.String()),
+		string(sysrecords.RealmKey(base.KeyspaceDefault)): routertest.Encode(full.Realm),
 	} {
 		_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, key, string(value))
 		must(t, err)

@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/router"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -41,7 +41,7 @@ type Config struct {
 
 // Router reads Cairn's own keyspaces. router.Router implements it.
 type Router interface {
-	systable.Reader
+	sysrecords.Reader
 	Page(ctx context.Context, ks base.KeyspaceID, req *pb.RangeRequest) (resp *pb.RangeResponse, next []byte, err error)
 	Where(ks base.KeyspaceID, key []byte) router.Location
 }

@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // records is what the cluster stores about itself. All reads are serializable: they use a local replica if there is one, and then need no quorum.
@@ -60,17 +60,17 @@ func (r recordReader) readSys(ctx context.Context, out *records) (err error) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
-	sys := systable.Serializable(r.Router)
-	if out.keyspaces, err = systable.Keyspaces(ctx, sys); err != nil {
+	sys := sysrecords.Serializable(r.Router)
+	if out.keyspaces, err = sysrecords.Keyspaces(ctx, sys); err != nil {
 		return err
 	}
-	if out.policies, err = systable.Policies(ctx, sys); err != nil {
+	if out.policies, err = sysrecords.Policies(ctx, sys); err != nil {
 		return err
 	}
-	if out.operations, err = systable.Operations(ctx, sys); err != nil {
+	if out.operations, err = sysrecords.Operations(ctx, sys); err != nil {
 		return err
 	}
-	out.documents, err = systable.Documents(ctx, sys)
+	out.documents, err = sysrecords.Documents(ctx, sys)
 	return err
 }
 

@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -110,7 +110,7 @@ func (l *Leases) repairRange(ks base.KeyspaceID, start []byte) (end []byte, err 
 func (l *Leases) dropped(ks base.KeyspaceID) bool {
 	ctx, cancel := context.WithTimeout(l.ctx, base.RequestTimeout)
 	defer cancel()
-	dropped, err := systable.KeyspaceDropped(ctx, l.router, ks)
+	dropped, err := sysrecords.KeyspaceDropped(ctx, l.router, ks)
 	return err == nil && dropped
 }
 

@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/lease"
 	"github.com/cairndb/cairn/node/router/routertest"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // With transactions, the keys of a lease are deleted at one revision, wherever they lie.
@@ -45,7 +45,7 @@ func TestLeaseEndsAtOneRevision(t *testing.T) {
 // A node that has just joined learns the cluster version from its next heartbeat. Until then, it must not delete the keys range by range.
 func TestLeaseEndWaitsForClusterVersion(t *testing.T) {
 	c := newCluster(t, 2, 4)
-	_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, string(systable.ClusterVersionKey()), base.VersionTransactions.String())
+	_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, string(sysrecords.ClusterVersionKey()), base.VersionTransactions.String())
 	must(t, err)
 	id, keys := anchoredIn(1, 7), []string{"0a", "1a", "2a"}
 	c.grant(id, 60)

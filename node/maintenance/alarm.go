@@ -16,7 +16,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // Alarms implements etcd's alarms. They are records in `sys`, one per member and type. Every node learns of changes with the response to its heartbeat,
@@ -46,7 +46,7 @@ func (l *alarmList) Alarms() []*pb.AlarmMember {
 // AlarmsConfig configures Alarms.
 type AlarmsConfig struct {
 	Node    base.NodeID
-	Cluster systable.KV
+	Cluster sysrecords.KV
 	// List holds the latest known alarms. Heartbeats update it too. The default is a list of its own.
 	List AlarmList
 	// Quota is the maximum size of the store on disk in bytes; 0 is unlimited. Used returns the current size.
@@ -169,8 +169,8 @@ func matching(req *pb.AlarmRequest, all []*pb.AlarmMember) (out []*pb.AlarmMembe
 
 // read returns the alarms in `sys`, and makes them the known ones. The list is shared, and must not be modified.
 func (a *Alarms) read(ctx context.Context) ([]*pb.AlarmMember, error) {
-	start, end := systable.AlarmSpan()
-	kvs, err := systable.List(ctx, a.cfg.Cluster, start, end)
+	start, end := sysrecords.AlarmSpan()
+	kvs, err := sysrecords.List(ctx, a.cfg.Cluster, start, end)
 	if err != nil {
 		return nil, err
 	}
@@ -178,7 +178,7 @@ func (a *Alarms) read(ctx context.Context) ([]*pb.AlarmMember, error) {
 	for _, kv := range kvs {
 		raw = append(raw, kv.Value)
 	}
-	all, err := systable.Alarms(raw)
+	all, err := sysrecords.Alarms(raw)
 	if err == nil {
 		a.cfg.List.SetAlarms(all)
 		a.lastRead.SetAlarms(all)
@@ -188,8 +188,8 @@ func (a *Alarms) read(ctx context.Context) ([]*pb.AlarmMember, error) {
 
 // raise stores an alarm. It is idempotent.
 func (a *Alarms) raise(ctx context.Context, m *pb.AlarmMember) error {
-	key := systable.AlarmKey(m)
-	var t systable.Txn
+	key := sysrecords.AlarmKey(m)
+	var t sysrecords.Txn
 	t.At(key, 0)
 	t.PutMessage(key, m)
 	done, err := t.Commit(ctx, a.cfg.Cluster)
@@ -212,9 +212,9 @@ func (a *Alarms) clear(ctx context.Context, req *pb.AlarmRequest) ([]*pb.AlarmMe
 	if len(all) == 0 {
 		return nil, nil
 	}
-	var t systable.Txn
+	var t sysrecords.Txn
 	for _, m := range all {
-		t.Delete(systable.AlarmKey(m))
+		t.Delete(sysrecords.AlarmKey(m))
 	}
 	if _, err := t.Commit(ctx, a.cfg.Cluster); err != nil {
 		return nil, err

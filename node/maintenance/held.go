@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // The replicas of one store can be read and repaired without a quorum. Held reads them as they are. TakeSurvey reports them for a recovery plan
@@ -28,7 +28,7 @@ type Held struct {
 	replicas map[base.KeyspaceID][]*recoverypb.Replica
 }
 
-var _ systable.Reader = (*Held)(nil)
+var _ sysrecords.Reader = (*Held)(nil)
 
 // Hold reads the states of all replicas. r must show one instant. createdMicros is when the cluster was created.
 func Hold(r engine.Reader, tails *store.Tails, createdMicros int64) (*Held, error) {

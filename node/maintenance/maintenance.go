@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/meta/retention"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // Config configures a node's Maintenance.
@@ -106,7 +106,7 @@ func (m *Maintenance) Check(ctx context.Context, req *clusterpb.CheckRequest, st
 }
 
 func (m *Maintenance) keyspaces(ctx context.Context) ([]*metapb.KeyspaceRecord, error) {
-	return systable.Keyspaces(ctx, m.Router)
+	return sysrecords.Keyspaces(ctx, m.Router)
 }
 
 // Snapshot writes a snapshot of the clients' data in the whole cluster.

@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // RecoveryApplied is the outcome of ApplyRecovery.
@@ -130,19 +130,19 @@ func raiseCounters(b engine.Batch) error {
 		}
 		last := first - 1
 		if len(resp.Kvs) > 0 {
-			if last, err = systable.Counter(resp.Kvs[0], first); err != nil {
+			if last, err = sysrecords.Counter(resp.Kvs[0], first); err != nil {
 				return err
 			}
 		}
 		_, err = pass.Put(env, key, binary.BigEndian.AppendUint64(nil, last+by))
 		return err
 	}
-	for _, key := range [][]byte{systable.KeyspaceCounter(), systable.RangeCounter()} {
+	for _, key := range [][]byte{sysrecords.KeyspaceCounter(), sysrecords.RangeCounter()} {
 		if err := raise(key, base.FirstFreeID, skippedIDs); err != nil {
 			return err
 		}
 	}
-	if err := raise(systable.NodeCounter(), systable.FounderID+1, skippedNodes); err != nil {
+	if err := raise(sysrecords.NodeCounter(), sysrecords.FounderID+1, skippedNodes); err != nil {
 		return err
 	}
 	if err := pass.Close(); err != nil {

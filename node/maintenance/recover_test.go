@@ -31,7 +31,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/recovery"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -155,7 +155,7 @@ func mustSkipNodes(t *testing.T, dir string, last uint64) {
 	defer eng.Close()
 	v, err := apply.ReadView(eng, base.RangeSys)
 	must(t, err)
-	resp, err := eval.Range(eng, v.Env(), &pb.RangeRequest{Key: systable.NodeCounter()})
+	resp, err := eval.Range(eng, v.Env(), &pb.RangeRequest{Key: sysrecords.NodeCounter()})
 	must(t, err)
 	if len(resp.Kvs) != 1 || binary.BigEndian.Uint64(resp.Kvs[0].Value) < last {
 		t.Errorf("node counter: got %v, want at least %d", resp.Kvs, last)
@@ -342,7 +342,7 @@ func TestPlanRecreatesKeyspaceThatOnlySysKnows(t *testing.T) {
 	record := func(state metapb.KeyspaceState) *kvpb.Command {
 		rec := &metapb.KeyspaceRecord{Name: "new", KeyspaceId: ks, State: state}
 		rec.First = store.FirstDescriptor(first, ks, 2)
-		put := &pb.PutRequest{Key: systable.KeyspaceKey(rec.Name), Value: marshal(t, rec)}
+		put := &pb.PutRequest{Key: sysrecords.KeyspaceKey(rec.Name), Value: marshal(t, rec)}
 		txn := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}}
 		return &kvpb.Command{Body: &kvpb.Command_Txn{Txn: marshal(t, txn)}}
 	}
@@ -461,7 +461,7 @@ func TestPlanAcceptsRestOfDroppedKeyspace(t *testing.T) {
 	eng, _, err := OpenStopped(dir, false, slog.New(slog.DiscardHandler))
 	must(t, err)
 	b := eng.NewBatch()
-	must(t, b.Set(keys.Data(nil, base.KeyspaceSys, systable.TombstoneKey(sharded), 9), eval.AppendRecord(nil, &eval.Record{Create: 9, Mod: 9, Version: 1})))
+	must(t, b.Set(keys.Data(nil, base.KeyspaceSys, sysrecords.TombstoneKey(sharded), 9), eval.AppendRecord(nil, &eval.Record{Create: 9, Mod: 9, Version: 1})))
 	must(t, b.CommitNoSync())
 	must(t, eng.Close())
 	must(t, plan())

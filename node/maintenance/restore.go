@@ -25,7 +25,7 @@ import (
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // RestoreConfig configures Restore.
@@ -158,7 +158,7 @@ func fill(cfg *RestoreConfig, dir string, contents *Contents) (_ *Restored, err 
 	if err != nil {
 		return nil, err
 	}
-	id.ClusterId, id.NodeId, id.ClusterCreatedUnixMicros = store.RandomID(), systable.FounderID, contents.Beginning.ClusterCreatedUnixMicros
+	id.ClusterId, id.NodeId, id.ClusterCreatedUnixMicros = store.RandomID(), sysrecords.FounderID, contents.Beginning.ClusterCreatedUnixMicros
 	r := &restorer{cfg: cfg, eng: eng, id: id, lastID: base.FirstFreeID - 1}
 	f, err := os.Open(cfg.File)
 	if err != nil {
@@ -198,7 +198,7 @@ func (r *restorer) keyspace(k *archivepb.Keyspace) error {
 	if k.Name == base.KeyspaceDefault.String() {
 		return nil
 	}
-	if err := systable.CheckKeyspaceName(k.Name); err != nil {
+	if err := sysrecords.CheckKeyspaceName(k.Name); err != nil {
 		return err
 	}
 	r.space = base.KeyspaceID(k.KeyspaceId)
@@ -355,7 +355,7 @@ func (r *restorer) records() (eval.Counters, error) {
 	b := r.eng.NewIndexedBatch()
 	defer b.Close()
 	pass := eval.NewApplier(b)
-	recs, err := systable.KeyspaceRecords(r.keyspaces, r.lastID)
+	recs, err := sysrecords.KeyspaceRecords(r.keyspaces, r.lastID)
 	if err != nil {
 		return env.Counters, err
 	}

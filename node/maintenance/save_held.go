@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // SaveHeld writes a snapshot of the clients' data in a single store, without a quorum. r must be a consistent snapshot, and b.OnlyNode set. The file records
@@ -70,7 +70,7 @@ func SaveStopped(ctx context.Context, dir, writer string, w io.Writer) error {
 // Names are stored in `sys`. If the store has no replica of that, only keyspaces with a replica are known, and get a name derived from their id.
 func heldKeyspaces(ctx context.Context, held *Held) ([]*archivepb.Keyspace, error) {
 	spaces := []*archivepb.Keyspace{{Name: base.KeyspaceDefault.String(), Single: true, KeyspaceId: uint64(base.KeyspaceDefault)}}
-	records, err := systable.Keyspaces(ctx, held)
+	records, err := sysrecords.Keyspaces(ctx, held)
 	if err != nil {
 		return nil, err
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/kv/keys"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 func TestSnapshotOfOneStoreListsKeyspacesWithoutReplica(t *testing.T) {
@@ -32,7 +32,7 @@ func TestSnapshotOfOneStoreListsKeyspacesWithoutReplica(t *testing.T) {
 	} {
 		raw, err := proto.Marshal(rec)
 		must(t, err)
-		must(t, b.Set(keys.Data(nil, base.KeyspaceSys, systable.KeyspaceKey(rec.Name), 9), eval.AppendRecord(nil, &eval.Record{Create: 9, Mod: 9, Version: 1, Value: raw})))
+		must(t, b.Set(keys.Data(nil, base.KeyspaceSys, sysrecords.KeyspaceKey(rec.Name), 9), eval.AppendRecord(nil, &eval.Record{Create: 9, Mod: 9, Version: 1, Value: raw})))
 	}
 	must(t, b.CommitNoSync())
 	var file bytes.Buffer

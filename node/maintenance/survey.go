@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // TakeSurvey reports what a store holds. r must show one instant of it; nodes are the others that the node knows.
@@ -41,13 +41,13 @@ func TakeSurvey(ctx context.Context, r engine.Reader, tails *store.Tails, id *me
 			s.Indexed = append(s.Indexed, d)
 		}
 	}
-	if s.Keyspaces, err = systable.Keyspaces(ctx, held); err != nil {
+	if s.Keyspaces, err = sysrecords.Keyspaces(ctx, held); err != nil {
 		return nil, err
 	}
 	if err := addUnapplied(s, r, tails); err != nil {
 		return nil, err
 	}
-	dropped, err := systable.Tombstones(ctx, held)
+	dropped, err := sysrecords.Tombstones(ctx, held)
 	for _, ks := range dropped { // some of its ranges may have survived, as during the drop
 		s.Keyspaces = append(s.Keyspaces, &metapb.KeyspaceRecord{KeyspaceId: uint64(ks), Name: ks.String(), State: metapb.KeyspaceState_KEYSPACE_STATE_DROPPING})
 	}
@@ -65,7 +65,7 @@ func addUnapplied(s *recoverypb.Survey, r engine.Reader, tails *store.Tails) err
 				s.Indexed = append(s.Indexed, d)
 			}
 			s.Indexed = append(s.Indexed, cmd.GetPublishDescriptors().GetDescriptors()...)
-			s.Keyspaces = append(s.Keyspaces, systable.KeyspacesWritten(cmd)...)
+			s.Keyspaces = append(s.Keyspaces, sysrecords.KeyspacesWritten(cmd)...)
 		})
 		if err != nil {
 			return err

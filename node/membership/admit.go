@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/lineage"
 	"github.com/cairndb/cairn/meta/liveness"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // newcomer is a node that requests a record or a change of its record, with all inputs of the decision.
@@ -150,18 +150,18 @@ func (n *newcomer) newRecord(id uint64, state metapb.NodeState, reason string) *
 
 // announceFounder creates the record of the node that bootstrapped the cluster. All other nodes got theirs with their id.
 func announceFounder(t *nodeTable, n *newcomer) (*change, error) {
-	if n.node.NodeId != systable.FounderID {
+	if n.node.NodeId != sysrecords.FounderID {
 		return nil, refusef("%s has no record in this cluster, so its store belongs to another one: "+
 			"start with an empty store directory", base.NodeID(n.node.NodeId))
 	}
-	former, err := n.takeAddress(t, systable.FounderID)
+	former, err := n.takeAddress(t, sysrecords.FounderID)
 	if err != nil {
 		return nil, err
 	}
-	if n, err = n.named(t, systable.FounderID, nil); err != nil {
+	if n, err = n.named(t, sysrecords.FounderID, nil); err != nil {
 		return nil, err
 	}
-	rec := n.newRecord(systable.FounderID, metapb.NodeState_NODE_STATE_ACTIVE, "created the cluster")
+	rec := n.newRecord(sysrecords.FounderID, metapb.NodeState_NODE_STATE_ACTIVE, "created the cluster")
 	return &change{record: rec, writes: true, addresses: true, former: former}, nil
 }
 

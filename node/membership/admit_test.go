@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 func (m *machine) change(t *testing.T, id base.NodeID, e liveness.Event) *metapb.NodeRecord {
@@ -107,13 +107,13 @@ func TestChangeRetriesAfterConflict(t *testing.T) {
 // A new node of a secure cluster trusts only the keys in the records that it receives when it joins. Without that of the founder, it reaches nobody.
 func TestNoNodeJoinsBeforeFounderHasRecord(t *testing.T) {
 	node := &metapb.NodeRecord{Address: "db2:7400", StoreUuid: make([]byte, uuidLen)}
-	n := newNewcomer(node, nil, &metapb.StoreIdentity{ClusterId: 1, NodeId: systable.FounderID}, 1)
+	n := newNewcomer(node, nil, &metapb.StoreIdentity{ClusterId: 1, NodeId: sysrecords.FounderID}, 1)
 	n.answer = &clusterpb.IdentityResponse{StoreUuid: node.StoreUuid}
-	table := &nodeTable{last: systable.FounderID}
+	table := &nodeTable{last: sysrecords.FounderID}
 	if _, err := admit(table, n); err == nil || isFinal(err) {
 		t.Errorf("before the founder's announcement: got error %v, want one after which the node tries again", err)
 	}
-	table.nodes = []versionedRecord{{record: &metapb.NodeRecord{NodeId: systable.FounderID}}}
+	table.nodes = []versionedRecord{{record: &metapb.NodeRecord{NodeId: sysrecords.FounderID}}}
 	if _, err := admit(table, n); err != nil {
 		t.Errorf("after the founder's announcement: %v", err)
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/scheduler"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // One node creates a cluster, and at first holds its only replicas. An operator who asked for several nodes has not
@@ -67,7 +67,7 @@ func (m *Members) lacksSecondVoter(ctx context.Context, ks base.KeyspaceID) bool
 	if d, err := m.router.Descriptor(ctx, ks, nil); err != nil || !hasOnlyFirstVoter(d) {
 		return false
 	}
-	stored, _ := systable.Policies(ctx, m.router) // without them, the defaults ask for more voters
+	stored, _ := sysrecords.Policies(ctx, m.router) // without them, the defaults ask for more voters
 	policies := scheduler.Policies(stored)
 	placement, ok := policies.Keyspaces[ks]
 	if !ok {
@@ -78,5 +78,5 @@ func (m *Members) lacksSecondVoter(ctx context.Context, ks base.KeyspaceID) bool
 
 // hasOnlyFirstVoter reports whether the node that created the cluster is a quorum of a range that was never recovered.
 func hasOnlyFirstVoter(d *metapb.RangeDescriptor) bool {
-	return d.Recovery == 0 && desc.HasQuorum(d, func(n base.NodeID) bool { return n == systable.FounderID })
+	return d.Recovery == 0 && desc.HasQuorum(d, func(n base.NodeID) bool { return n == sysrecords.FounderID })
 }

@@ -6,7 +6,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // beat sends a heartbeat about every interval, each with a timeout. Jitter keeps many nodes from sending theirs at the same time.
@@ -74,7 +74,7 @@ func (m *Monitor) sendHeartbeat(seq uint64, load *metapb.NodeLoad) error {
 			close(previous.replaced)
 		}
 	}
-	alarms, err := systable.Alarms(answer.Alarms)
+	alarms, err := sysrecords.Alarms(answer.Alarms)
 	if err != nil {
 		return err
 	}

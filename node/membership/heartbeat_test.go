@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/router/routertest"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // A heartbeat reaches the leader of `sys`, from any node. A lost one ends with its timeout.
@@ -28,7 +28,7 @@ func TestHeartbeatReachesLeaderOfSys(t *testing.T) {
 	records := make(map[base.NodeID]*metapb.NodeRecord)
 	for id := range c.Nodes {
 		records[id] = &metapb.NodeRecord{NodeId: uint64(id), Epoch: 7}
-		key := string(systable.NodeKey(uint64(id)))
+		key := string(sysrecords.NodeKey(uint64(id)))
 		_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, key, string(routertest.Encode(records[id])))
 		must(t, err)
 	}

@@ -28,7 +28,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/meta/lineage"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // fakeSys is the keyspace `sys` of one cluster, with the transactions that change node records.
@@ -249,7 +249,7 @@ func (m *machine) start() {
 	m.outcome = make(chan result, 1)
 	go func(e *Joiner, r *Registrar, out chan<- result) {
 		o, err := e.Run(ctx)
-		if err == nil && o.Identity.NodeId == systable.FounderID && unrecorded(ctx, m) { // until then, it admits no node
+		if err == nil && o.Identity.NodeId == sysrecords.FounderID && unrecorded(ctx, m) { // until then, it admits no node
 			_, err = e.AnnounceSelf(ctx, func() []*metapb.NodeRecord { return nil }, r.Announce)
 		}
 		out <- result{o, err}
@@ -376,6 +376,6 @@ func oneCluster(t *testing.T, ms []*machine) {
 
 // unrecorded reports whether the founder of a machine's cluster has not announced itself yet.
 func unrecorded(ctx context.Context, m *machine) bool {
-	kv, err := systable.Get(ctx, m, systable.NodeKey(systable.FounderID))
+	kv, err := sysrecords.Get(ctx, m, sysrecords.NodeKey(sysrecords.FounderID))
 	return err == nil && kv.ModRevision == 0
 }

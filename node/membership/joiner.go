@@ -18,7 +18,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/node/pki"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // Joiner is the joining side of a node. Run blocks until the node is a member. Init and Consent may be called from any goroutine at any time; they
@@ -233,7 +233,7 @@ func (j *Joiner) createCluster(changes uint64, unixMicros int64) error {
 	if j.changes != changes || !j.isSelf(own) {
 		return errLostCandidacy
 	}
-	id.ClusterId, id.NodeId = store.RandomID(), systable.FounderID
+	id.ClusterId, id.NodeId = store.RandomID(), sysrecords.FounderID
 	id.ClusterCreatedUnixMicros = unixMicros
 	self := j.self()
 	self.NodeId, self.State = id.NodeId, metapb.NodeState_NODE_STATE_ACTIVE

@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/freeport"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // cluster starts a cluster of n machines with the node ids 1 to n.
@@ -44,7 +44,7 @@ func (w *world) newcomer(via ...*machine) *machine {
 
 func (m *machine) record(t *testing.T, id uint64) *metapb.NodeRecord {
 	t.Helper()
-	nodes, err := systable.Nodes(t.Context(), m)
+	nodes, err := sysrecords.Nodes(t.Context(), m)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -86,7 +86,7 @@ func TestJoinIsIdempotent(t *testing.T) {
 	if id := m.mustEnter(); id.NodeId != 2 {
 		t.Errorf("joined as node %d the second time, want 2", id.NodeId)
 	}
-	if nodes, err := systable.Nodes(t.Context(), first); err != nil || len(nodes) != 2 {
+	if nodes, err := sysrecords.Nodes(t.Context(), first); err != nil || len(nodes) != 2 {
 		t.Errorf("got %d node records, error %v; want 2", len(nodes), err)
 	}
 }

@@ -24,7 +24,7 @@ import (
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
@@ -209,7 +209,7 @@ func (m *Members) watchRecords() {
 func (m *Members) readRecords(known *int64) error {
 	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
 	defer cancel()
-	records, revision, err := systable.NodesChangedAfter(ctx, systable.Serializable(m.router), *known)
+	records, revision, err := sysrecords.NodesChangedAfter(ctx, sysrecords.Serializable(m.router), *known)
 	if err == nil {
 		*known = revision
 		m.LearnRecords(records...)

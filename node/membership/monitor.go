@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/events"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // Every node sends a heartbeat to the leader of `sys` about once a second, with its load (gauges.go) and the nodes that it supports, and keeps the answer
@@ -25,7 +25,7 @@ import (
 
 // HeartbeatCluster gives a Monitor access to the cluster.
 type HeartbeatCluster interface {
-	systable.KV
+	sysrecords.KV
 	// Heartbeat sends a heartbeat to the leader of `sys`; by is that leader.
 	Heartbeat(ctx context.Context, h *metapb.HeartbeatRequest) (resp *metapb.HeartbeatResponse, by base.NodeID, err error)
 }

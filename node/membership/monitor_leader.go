@@ -11,7 +11,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // leading is the state of the leader of `sys` in one term.
@@ -82,8 +82,8 @@ func (m *Monitor) table() (*leading, error) {
 func (m *Monitor) readSys(l *leading) error {
 	ctx, cancel := context.WithTimeout(m.ctx, base.HeartbeatTimeout)
 	defer cancel()
-	local := systable.Serializable(m.cfg.Cluster)
-	records, err := systable.Nodes(ctx, local)
+	local := sysrecords.Serializable(m.cfg.Cluster)
+	records, err := sysrecords.Nodes(ctx, local)
 	if err != nil {
 		return err
 	}
@@ -91,8 +91,8 @@ func (m *Monitor) readSys(l *leading) error {
 	if err != nil {
 		return err
 	}
-	start, end := systable.AlarmSpan()
-	alarms, err := systable.List(ctx, local, start, end)
+	start, end := sysrecords.AlarmSpan()
+	alarms, err := sysrecords.List(ctx, local, start, end)
 	if err != nil {
 		return err
 	}
@@ -109,13 +109,13 @@ func (m *Monitor) readSys(l *leading) error {
 }
 
 // readPolicy returns the policy of the cluster, which is empty if none was set.
-func readPolicy(ctx context.Context, c systable.Reader) (*metapb.PolicyRecord, error) {
-	kv, err := systable.Get(ctx, c, systable.PolicyKey(0))
+func readPolicy(ctx context.Context, c sysrecords.Reader) (*metapb.PolicyRecord, error) {
+	kv, err := sysrecords.Get(ctx, c, sysrecords.PolicyKey(0))
 	if err != nil {
 		return nil, err
 	}
 	p := &metapb.PolicyRecord{}
-	return p, systable.Decode(kv, p)
+	return p, sysrecords.Decode(kv, p)
 }
 
 // run steps the table while this node leads `sys`.

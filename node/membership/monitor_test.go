@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 const (
@@ -39,7 +39,7 @@ func TestSilentNodeBecomesSuspectThenFailed(t *testing.T) {
 	for id := uint64(1); id <= 3; id++ {
 		w.expect("all nodes send heartbeats", id, active, 1, 0)
 	}
-	w.put(systable.PolicyKey(0), &metapb.PolicyRecord{Cluster: &metapb.ClusterPolicy{FailedAfterMillis: 20_000}})
+	w.put(sysrecords.PolicyKey(0), &metapb.PolicyRecord{Cluster: &metapb.ClusterPolicy{FailedAfterMillis: 20_000}})
 	w.silent[3] = true
 	w.pass(10 * time.Second)
 	w.expect("n3 has been silent for 10 s", 3, suspect, 2, 0)
@@ -64,7 +64,7 @@ func TestConcurrentRecordChangeIsKept(t *testing.T) {
 	w.beforeWrite = func() {
 		r := proto.CloneOf(w.record(3))
 		r.Cordoned, r.Generation = true, r.Generation+1
-		w.put(systable.NodeKey(3), r)
+		w.put(sysrecords.NodeKey(3), r)
 	}
 	w.pass(10 * time.Second)
 	w.expect("n3 is silent", 3, suspect, 3, 0)
@@ -101,7 +101,7 @@ func TestLargeClusterReportsHealthyNodesOnlyOnDemand(t *testing.T) {
 	const nodes = 3 * smallCluster
 	w := newHealthWorld(t, 2)
 	for id := uint64(3); id <= nodes; id++ {
-		w.put(systable.NodeKey(id), &metapb.NodeRecord{NodeId: id, State: active, Generation: 1, Incarnation: 1})
+		w.put(sysrecords.NodeKey(id), &metapb.NodeRecord{NodeId: id, State: active, Generation: 1, Incarnation: 1})
 	}
 	w.pass(2 * time.Second)
 	if got, by, _ := w.monitors[2].Health(); len(got) != 0 || by != 1 {

@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
@@ -72,7 +72,7 @@ func newHealthWorld(t testing.TB, nodes uint64) *healthWorld {
 	must(t, w.store.Start(nil))
 	w.router.Learn(store.FirstDescriptors(1)...)
 	for id := uint64(1); id <= nodes; id++ {
-		w.put(systable.NodeKey(id), &metapb.NodeRecord{NodeId: id, State: active, Generation: 1, Incarnation: 1})
+		w.put(sysrecords.NodeKey(id), &metapb.NodeRecord{NodeId: id, State: active, Generation: 1, Incarnation: 1})
 		w.monitors[id], err = NewMonitor(MonitorConfig{
 			Node: base.NodeID(id), Incarnation: 1, Cluster: heartbeats{w}, Host: host{w, id}, Now: w.clock, UnixMicros: func() int64 { return 1_000_000 },
 		})
@@ -167,7 +167,7 @@ func (w *healthWorld) put(key []byte, m proto.Message) {
 
 func (w *healthWorld) record(id uint64) *metapb.NodeRecord {
 	w.t.Helper()
-	nodes, err := systable.Nodes(w.t.Context(), w.router)
+	nodes, err := sysrecords.Nodes(w.t.Context(), w.router)
 	must(w.t, err)
 	for _, r := range nodes {
 		if r.NodeId == id {

@@ -6,7 +6,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // versionedRecord is a node record with the revision that wrote it.
@@ -25,25 +25,25 @@ type nodeTable struct {
 	versionRev int64
 }
 
-func readNodeTable(ctx context.Context, r systable.Reader) (*nodeTable, error) {
-	counter, err := systable.Get(ctx, r, systable.NodeCounter())
+func readNodeTable(ctx context.Context, r sysrecords.Reader) (*nodeTable, error) {
+	counter, err := sysrecords.Get(ctx, r, sysrecords.NodeCounter())
 	if err != nil {
 		return nil, err
 	}
-	last, err := systable.Counter(counter, systable.FounderID+1)
+	last, err := sysrecords.Counter(counter, sysrecords.FounderID+1)
 	if err != nil {
 		return nil, err
 	}
-	start, end := systable.NodeSpan()
-	kvs, err := systable.List(ctx, r, start, end)
+	start, end := sysrecords.NodeSpan()
+	kvs, err := sysrecords.List(ctx, r, start, end)
 	if err != nil {
 		return nil, err
 	}
-	records, err := systable.DecodeAll[metapb.NodeRecord](kvs)
+	records, err := sysrecords.DecodeAll[metapb.NodeRecord](kvs)
 	if err != nil {
 		return nil, err
 	}
-	version, err := systable.Get(ctx, r, systable.ClusterVersionKey())
+	version, err := sysrecords.Get(ctx, r, sysrecords.ClusterVersionKey())
 	if err != nil {
 		return nil, err
 	}
@@ -119,8 +119,8 @@ func (t *nodeTable) after(c *change) []*metapb.NodeRecord {
 }
 
 // commit writes the change in one transaction, if none of the records it depends on has changed.
-func (t *nodeTable) commit(ctx context.Context, cl systable.KV, c *change) (done bool, err error) {
-	var txn systable.Txn
+func (t *nodeTable) commit(ctx context.Context, cl sysrecords.KV, c *change) (done bool, err error) {
+	var txn sysrecords.Txn
 	for _, rec := range []*metapb.NodeRecord{c.record, c.former} {
 		if rec == nil {
 			continue
@@ -129,16 +129,16 @@ func (t *nodeTable) commit(ctx context.Context, cl systable.KV, c *change) (done
 		if old := t.byID(rec.NodeId); old != nil {
 			rev = old.modRevision
 		}
-		txn.At(systable.NodeKey(rec.NodeId), rev)
-		txn.PutMessage(systable.NodeKey(rec.NodeId), rec)
+		txn.At(sysrecords.NodeKey(rec.NodeId), rev)
+		txn.PutMessage(sysrecords.NodeKey(rec.NodeId), rec)
 	}
 	if c.addresses {
-		txn.At(systable.NodeCounter(), t.counterRev)
-		txn.PutCounter(systable.NodeCounter(), max(t.last, c.record.NodeId))
+		txn.At(sysrecords.NodeCounter(), t.counterRev)
+		txn.PutCounter(sysrecords.NodeCounter(), max(t.last, c.record.NodeId))
 	}
-	txn.At(systable.ClusterVersionKey(), t.versionRev) // an older binary must not slip in while the upgrade is finalized
+	txn.At(sysrecords.ClusterVersionKey(), t.versionRev) // an older binary must not slip in while the upgrade is finalized
 	if t.isNew() {
-		txn.Put(systable.ClusterVersionKey(), []byte(t.version.String()))
+		txn.Put(sysrecords.ClusterVersionKey(), []byte(t.version.String()))
 	}
 	return txn.Commit(ctx, cl)
 }

@@ -9,15 +9,15 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // Change updates a node's record in `sys` by compare-and-swap. decide gets the current record and returns the new one, or an equal one if nothing
 // has to change. Change calls decide again after a conflict and after an ambiguous result, so decide must recognize its own earlier write. It
 // returns the last result of decide.
-func Change(ctx context.Context, c systable.KV, id base.NodeID, decide func(*metapb.NodeRecord) (*metapb.NodeRecord, error)) (*metapb.NodeRecord, error) {
+func Change(ctx context.Context, c sysrecords.KV, id base.NodeID, decide func(*metapb.NodeRecord) (*metapb.NodeRecord, error)) (*metapb.NodeRecord, error) {
 	for range registrarTries {
-		kv, err := systable.Get(ctx, c, systable.NodeKey(uint64(id)))
+		kv, err := sysrecords.Get(ctx, c, sysrecords.NodeKey(uint64(id)))
 		if err != nil {
 			return nil, err
 		}
@@ -25,14 +25,14 @@ func Change(ctx context.Context, c systable.KV, id base.NodeID, decide func(*met
 			return nil, &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("unknown node %s", id), Instead: "list the nodes with cairn node ls"}
 		}
 		before := &metapb.NodeRecord{}
-		if err := systable.Decode(kv, before); err != nil {
+		if err := sysrecords.Decode(kv, before); err != nil {
 			return nil, err
 		}
 		after, err := decide(before)
 		if err != nil || proto.Equal(after, before) {
 			return after, err
 		}
-		var t systable.Txn
+		var t sysrecords.Txn
 		t.At(kv.Key, kv.ModRevision)
 		t.PutMessage(kv.Key, after)
 		done, err := t.Commit(ctx, c)

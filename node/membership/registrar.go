@@ -13,12 +13,12 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // RegistrarCluster gives a Registrar access to the cluster. Its errors are those of internal/base.
 type RegistrarCluster interface {
-	systable.KV
+	sysrecords.KV
 	// Root returns this node's copy of the root range's descriptor, where a new node starts its lookups.
 	Root(ctx context.Context) (*metapb.RangeDescriptor, error)
 }

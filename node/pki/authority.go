@@ -1,4 +1,4 @@
-// Package pki creates and checks keys, certificates and join tokens. It holds no state and does no I/O; package trust decides when to use it.
+// Package pki creates and checks keys, certificates and join tokens. It holds no state and does no I/O; package authn decides when to use it.
 //
 // A node's certificate is valid for servers only, and a user's for clients only, so neither can pass for the other. All keys are ECDSA P-256, which
 // every TLS library supports. Certificates and public keys are passed in DER.

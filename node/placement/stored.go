@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/scheduler"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // stored holds the policies and operations from sys. It is immutable.
@@ -49,12 +49,12 @@ func (p *Placement) watchSys() {
 func (p *Placement) readSys() error {
 	ctx, cancel := context.WithTimeout(p.ctx, base.RequestTimeout)
 	defer cancel()
-	local := systable.Serializable(p.router)
-	policies, err := systable.Policies(ctx, local)
+	local := sysrecords.Serializable(p.router)
+	policies, err := sysrecords.Policies(ctx, local)
 	if err != nil {
 		return err
 	}
-	operations, err := systable.Operations(ctx, local)
+	operations, err := sysrecords.Operations(ctx, local)
 	if err != nil {
 		return err
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // candidates implements KeyspacesConfig.Nodes. The planner corrects the first placement later, but that copies a shard a second time.
@@ -34,7 +34,7 @@ func (c *Controller) candidates(ctx context.Context, keyspace string, copies int
 
 // nodeRecords reads the records of all nodes. If that fails, it returns the cached ones, which may be seconds old.
 func (c *Controller) nodeRecords(ctx context.Context) []*metapb.NodeRecord {
-	records, err := systable.Nodes(ctx, c.router)
+	records, err := sysrecords.Nodes(ctx, c.router)
 	if err != nil {
 		return c.nodes.Nodes()
 	}

@@ -21,7 +21,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // Drop deletes a keyspace with all data, and returns the number of its ranges. Active requests to it end with an ambiguous result. Nodes that are down
@@ -32,7 +32,7 @@ import (
 // Controller.watchTombstones). A missing record is no reason to delete a range that works, because a recovery of `sys`
 // can lose records. Such a keyspace has no name any more, so Drop accepts its ID instead, such as ks117s.
 func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err error) {
-	if err := systable.CheckKeyspaceName(name); err != nil {
+	if err := sysrecords.CheckKeyspaceName(name); err != nil {
 		return 0, err
 	}
 	rec, err := m.markDropping(ctx, name)
@@ -60,10 +60,10 @@ func (m *Keyspaces) Drop(ctx context.Context, name string) (ranges int, err erro
 	if err := m.dropIndexed(ctx, ks, gone, slow); err != nil { // those may have been published meanwhile
 		return len(gone), err
 	}
-	var t systable.Txn
-	t.At(systable.KeyspaceKey(name), rec.revision)
-	t.Delete(systable.KeyspaceKey(name))
-	t.Delete(systable.PolicyKey(ks))
+	var t sysrecords.Txn
+	t.At(sysrecords.KeyspaceKey(name), rec.revision)
+	t.Delete(sysrecords.KeyspaceKey(name))
+	t.Delete(sysrecords.PolicyKey(ks))
 	if _, err := t.Commit(ctx, m.cfg.Cluster); err != nil {
 		return len(gone), err
 	}
@@ -101,8 +101,8 @@ func (m *Keyspaces) dropUnrecorded(ctx context.Context, id string) (ranges int, 
 }
 
 func (m *Keyspaces) writeTombstone(ctx context.Context, ks base.KeyspaceID, name string) error {
-	var t systable.Txn
-	t.Put(systable.TombstoneKey(ks), []byte(name))
+	var t sysrecords.Txn
+	t.Put(sysrecords.TombstoneKey(ks), []byte(name))
 	_, err := t.Commit(ctx, m.cfg.Cluster)
 	return err
 }

@@ -6,7 +6,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // A recovery can continue `sys` from a replica that has missed a creation, and the index from one that has not.
@@ -26,14 +26,14 @@ func TestDropAcceptsIDOnlyWithoutRecord(t *testing.T) {
 	refuses("with a record", ks)
 	refuses("with an ID that a later keyspace will get", ks+1)
 
-	var lose systable.Txn
-	lose.Delete(systable.KeyspaceKey("orders"))
+	var lose sysrecords.Txn
+	lose.Delete(sysrecords.KeyspaceKey("orders"))
 	_, err = lose.Commit(ctx, f)
 	must(t, err)
 	if n, err := m.Drop(ctx, ks.String()); n != 1 || err != nil || len(f.kvs[base.KeyspaceMeta]) != 0 {
 		t.Errorf("got %d ranges, error %v, index %v; want one range, and no entry", n, err, f.kvs[base.KeyspaceMeta])
 	}
-	if tombstones, err := systable.Tombstones(ctx, f); err != nil || len(tombstones) != 1 {
+	if tombstones, err := sysrecords.Tombstones(ctx, f); err != nil || len(tombstones) != 1 {
 		t.Errorf("got tombstones %v, error %v; want one", tombstones, err)
 	}
 }

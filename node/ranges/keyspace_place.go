@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/policy"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // A new range starts with all the voters that its policy asks for, so its first write is as durable as any later one.
@@ -29,7 +29,7 @@ import (
 // A keyspace may have fewer voters than its policy asks for if the cluster is that small, like Cairn's own ranges.
 // A shard group may not.
 func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspaceRequest) ([]base.NodeID, int, error) {
-	stored, err := systable.Policies(ctx, m.cfg.Cluster)
+	stored, err := sysrecords.Policies(ctx, m.cfg.Cluster)
 	if err != nil {
 		return nil, 0, err
 	}
@@ -63,12 +63,12 @@ func (m *Keyspaces) firstNodes(ctx context.Context, req *clusterpb.CreateKeyspac
 // node has 2(k+1) peers, which leaves two of the scatter width for other ranges. No such stride is a multiple of three,
 // so the copies are in different zones if three zones take turns.
 func (m *Keyspaces) strides(ctx context.Context, nodes int) (uint32, error) {
-	stored, err := systable.Policies(ctx, m.cfg.Cluster)
+	stored, err := sysrecords.Policies(ctx, m.cfg.Cluster)
 	width := policy.Cluster(policy.Of(stored, 0)).Cluster.ScatterWidth
 	if err != nil || nodes <= int(width)+1 {
 		return 0, err
 	}
-	err = systable.RequireVersion(ctx, m.cfg.Cluster, base.VersionCopysets)
+	err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionCopysets)
 	if _, tooOld := errors.AsType[*base.Refused](err); tooOld {
 		return 0, nil
 	}

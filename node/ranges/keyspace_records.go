@@ -7,7 +7,7 @@ import (
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // stored is a record in `sys` with its revision.
@@ -18,7 +18,7 @@ type stored struct {
 
 // read returns the record of a keyspace, or nil.
 func (m *Keyspaces) read(ctx context.Context, name string) (*stored, error) {
-	kv, err := systable.Get(ctx, m.cfg.Cluster, systable.KeyspaceKey(name))
+	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.KeyspaceKey(name))
 	if err != nil || kv.ModRevision == 0 {
 		return nil, err
 	}
@@ -27,23 +27,23 @@ func (m *Keyspaces) read(ctx context.Context, name string) (*stored, error) {
 
 func decode(kv *mvccpb.KeyValue) (*stored, error) {
 	rec := &metapb.KeyspaceRecord{}
-	return &stored{rec, kv.ModRevision}, systable.Decode(kv, rec)
+	return &stored{rec, kv.ModRevision}, sysrecords.Decode(kv, rec)
 }
 
 // List returns all keyspaces created by users, sorted by name.
 func (m *Keyspaces) List(ctx context.Context) ([]*metapb.KeyspaceRecord, error) {
-	return systable.Keyspaces(ctx, m.cfg.Cluster)
+	return sysrecords.Keyspaces(ctx, m.cfg.Cluster)
 }
 
 // write replaces the record read at revision, or creates one for revision 0. write returns false if the record has changed since.
 func (m *Keyspaces) write(ctx context.Context, name string, revision int64, rec *metapb.KeyspaceRecord) (bool, error) {
-	var t systable.Txn
-	t.At(systable.KeyspaceKey(name), revision)
-	t.PutMessage(systable.KeyspaceKey(name), rec)
+	var t sysrecords.Txn
+	t.At(sysrecords.KeyspaceKey(name), revision)
+	t.PutMessage(sysrecords.KeyspaceKey(name), rec)
 	return t.Commit(ctx, m.cfg.Cluster)
 }
 
 // allocateIDs allocates n consecutive ids from a counter, and returns the first.
 func (m *Keyspaces) allocateIDs(ctx context.Context, counter []byte, n uint64) (uint64, error) {
-	return systable.AllocateIDs(ctx, m.cfg.Cluster, counter, base.FirstFreeID, n)
+	return sysrecords.AllocateIDs(ctx, m.cfg.Cluster, counter, base.FirstFreeID, n)
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/apply"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // splitTries limits the proposals of a split when the range changes concurrently.
@@ -46,7 +46,7 @@ func (m *Keyspaces) Split(ctx context.Context, name string, key []byte, dryRun b
 			return desc.Split(d, key, ^base.RangeID(0))
 		}
 		if id == 0 {
-			if id, err = m.allocateIDs(ctx, systable.RangeCounter(), 1); err != nil {
+			if id, err = m.allocateIDs(ctx, sysrecords.RangeCounter(), 1); err != nil {
 				return nil, nil, err
 			}
 		}
@@ -64,7 +64,7 @@ func (m *Keyspaces) Split(ctx context.Context, name string, key []byte, dryRun b
 
 // SplitNow splits range d at key, at exactly this generation.
 func (m *Keyspaces) SplitNow(ctx context.Context, d *metapb.RangeDescriptor, key []byte) error {
-	id, err := m.allocateIDs(ctx, systable.RangeCounter(), 1)
+	id, err := m.allocateIDs(ctx, sysrecords.RangeCounter(), 1)
 	if err == nil {
 		_, _, err = m.splitAt(ctx, d, key, base.RangeID(id), false)
 	}

@@ -19,12 +19,12 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/policy"
 	"github.com/cairndb/cairn/meta/route"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // Cluster is the cluster as Keyspaces see it. It returns the errors of internal/base.
 type Cluster interface {
-	systable.KV
+	sysrecords.KV
 	// CreateReplicas creates a node's replicas of initialRanges. RemoveReplica deletes a node's replica of a dropped range. Both are idempotent.
 	CreateReplicas(ctx context.Context, node base.NodeID, rec *metapb.KeyspaceRecord, first int) error
 	RemoveReplica(ctx context.Context, node base.NodeID, d *metapb.RangeDescriptor) error
@@ -129,7 +129,7 @@ func (m *Keyspaces) createRanges(ctx context.Context, rec *metapb.KeyspaceRecord
 }
 
 func checkCreate(req *clusterpb.CreateKeyspaceRequest) error {
-	if err := systable.CheckKeyspaceName(req.Name); err != nil {
+	if err := sysrecords.CheckKeyspaceName(req.Name); err != nil {
 		return err
 	}
 	if g := req.ShardGroup; g != nil {
@@ -171,15 +171,15 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 		if rec, err = m.newRecord(ctx, req); err != nil {
 			return nil, err
 		}
-		var t systable.Txn
-		t.At(systable.KeyspaceKey(req.Name), 0)
-		t.PutMessage(systable.KeyspaceKey(req.Name), rec.KeyspaceRecord)
+		var t sysrecords.Txn
+		t.At(sysrecords.KeyspaceKey(req.Name), 0)
+		t.PutMessage(sysrecords.KeyspaceKey(req.Name), rec.KeyspaceRecord)
 		if req.Placement != nil || req.ShardGroup != nil {
 			p := &metapb.PolicyRecord{KeyspaceId: rec.KeyspaceId, Generation: 1, Placement: req.Placement}
 			if req.ShardGroup != nil {
 				p.ShardGroup = req.Name
 			}
-			t.PutMessage(systable.PolicyKey(base.KeyspaceID(rec.KeyspaceId)), p)
+			t.PutMessage(sysrecords.PolicyKey(base.KeyspaceID(rec.KeyspaceId)), p)
 		}
 		if _, err := t.Commit(ctx, m.cfg.Cluster); err != nil {
 			return nil, err
@@ -189,12 +189,12 @@ func (m *Keyspaces) findOrCreate(ctx context.Context, req *clusterpb.CreateKeysp
 
 // checkResume returns an error unless a request has the settings of the keyspace in creation.
 func (m *Keyspaces) checkResume(ctx context.Context, rec *metapb.KeyspaceRecord, req *clusterpb.CreateKeyspaceRequest) error {
-	kv, err := systable.Get(ctx, m.cfg.Cluster, systable.PolicyKey(base.KeyspaceID(rec.KeyspaceId)))
+	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.PolicyKey(base.KeyspaceID(rec.KeyspaceId)))
 	if err != nil {
 		return err
 	}
 	p := &metapb.PolicyRecord{}
-	if err := systable.Decode(kv, p); err != nil {
+	if err := sysrecords.Decode(kv, p); err != nil {
 		return err
 	}
 	if rec.Single == req.Single && proto.Equal(groupSettings(rec.ShardGroup), groupSettings(req.ShardGroup)) && proto.Equal(p.Placement, req.Placement) {
@@ -221,7 +221,7 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 	if err != nil {
 		return nil, err
 	}
-	number, err := m.allocateIDs(ctx, systable.KeyspaceCounter(), 1)
+	number, err := m.allocateIDs(ctx, sysrecords.KeyspaceCounter(), 1)
 	if err != nil {
 		return nil, err
 	}
@@ -242,7 +242,7 @@ func (m *Keyspaces) newRecord(ctx context.Context, req *clusterpb.CreateKeyspace
 		}
 	}
 	rec.KeyspaceId = uint64(id)
-	rangeID, err := m.allocateIDs(ctx, systable.RangeCounter(), ranges)
+	rangeID, err := m.allocateIDs(ctx, sysrecords.RangeCounter(), ranges)
 	if err != nil {
 		return nil, err
 	}
@@ -327,7 +327,7 @@ func (m *Keyspaces) Find(ctx context.Context, name string) (base.KeyspaceID, err
 	if ok && now.Before(k.until) {
 		return k.id, nil
 	}
-	if err := systable.CheckKeyspaceName(name); err != nil {
+	if err := sysrecords.CheckKeyspaceName(name); err != nil {
 		return 0, err
 	}
 	rec, err := m.read(ctx, name)

@@ -22,7 +22,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // fakeCluster implements the part of Cluster that creates and drops keyspaces: `sys` and `meta` as maps, and the calls to other nodes.
@@ -232,7 +232,7 @@ func TestCreateFindDrop(t *testing.T) {
 // expectDropped checks whether a keyspace is certain not to exist any more.
 func (f *fakeCluster) expectDropped(t *testing.T, ks base.KeyspaceID, want bool) {
 	t.Helper()
-	if got, err := systable.KeyspaceDropped(t.Context(), f, ks); err != nil || got != want {
+	if got, err := sysrecords.KeyspaceDropped(t.Context(), f, ks); err != nil || got != want {
 		t.Errorf("KeyspaceDropped(%s): got %t, error %v; want %t", ks, got, err, want)
 	}
 }
@@ -396,7 +396,7 @@ func TestShardGroupIsSpread(t *testing.T) {
 			}
 		}
 	}
-	policies, err := systable.Policies(ctx, f)
+	policies, err := sysrecords.Policies(ctx, f)
 	if err != nil || len(policies) != 1 || policies[0].ShardGroup != "orders" || policies[0].KeyspaceId != rec.KeyspaceId {
 		t.Errorf("policies: got %v, error %v; want one for the group", policies, err)
 	}
@@ -450,8 +450,8 @@ func TestRangesStartWithTheVotersOfTheirPolicy(t *testing.T) {
 	} {
 		for group, want := range map[*metapb.ShardGroup]int{{Shards: 4}: c.group, nil: c.keyspace} {
 			synctest.Test(t, func(t *testing.T) {
-				f, txn := newFakeCluster(), systable.Txn{}
-				txn.PutMessage(systable.PolicyKey(0), &metapb.PolicyRecord{
+				f, txn := newFakeCluster(), sysrecords.Txn{}
+				txn.PutMessage(sysrecords.PolicyKey(0), &metapb.PolicyRecord{
 					Placement: &metapb.PlacementPolicy{Replicas: c.policy},
 				})
 				_, err := txn.Commit(t.Context(), f)
@@ -501,7 +501,7 @@ func TestDropDeletesPolicy(t *testing.T) {
 	}
 	_, err := f.keyspaces(3).Drop(ctx, "orders")
 	must(t, err)
-	if policies, err := systable.Policies(ctx, f); err != nil || len(policies) != 1 || policies[0].ShardGroup != "users" {
+	if policies, err := sysrecords.Policies(ctx, f); err != nil || len(policies) != 1 || policies[0].ShardGroup != "users" {
 		t.Errorf("got policies %v, error %v; want only that of users", policies, err)
 	}
 }
@@ -546,7 +546,7 @@ func TestCreateAndDropDoNotWaitForStalledNode(t *testing.T) {
 			if err := errors.Join(err, ctx.Err()); err != nil {
 				t.Fatalf("Drop with shard group %v: got error %v, want none", group, err)
 			}
-			if tombstones, err := systable.Tombstones(ctx, f); err != nil || len(tombstones) != 1 {
+			if tombstones, err := sysrecords.Tombstones(ctx, f); err != nil || len(tombstones) != 1 {
 				t.Errorf("got tombstones %v, error %v; want one for the replicas that are left", tombstones, err)
 			}
 		})
@@ -574,7 +574,7 @@ func TestDropAlwaysLeavesTombstone(t *testing.T) {
 		must(t, err)
 		_, err = NewKeyspaces(KeyspacesConfig{Cluster: nodesDown{f, firstDown}}).Drop(ctx, "orders")
 		must(t, err)
-		if tombstones, err := systable.Tombstones(ctx, f); err != nil || len(tombstones) != 1 {
+		if tombstones, err := sysrecords.Tombstones(ctx, f); err != nil || len(tombstones) != 1 {
 			t.Errorf("%s to n3 are down: got tombstones %v, error %v; want one", firstDown, tombstones, err)
 		}
 	}

@@ -14,13 +14,13 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // publisher writes the descriptors of shards to the index in batches, so that a failover of many shards takes few writes, and reaches each watcher in few
 // messages. Shards never split or merge, so no visit has to wait for the result.
 type publisher struct {
-	index  systable.KV
+	index  sysrecords.KV
 	has    func(base.RangeID) bool // reports whether this node has a replica
 	logger *slog.Logger
 	added  chan struct{} // capacity 1
@@ -29,7 +29,7 @@ type publisher struct {
 	pending map[uint64]*metapb.RangeDescriptor // the newest one of each range
 }
 
-func newPublisher(index systable.KV, has func(base.RangeID) bool, logger *slog.Logger) *publisher {
+func newPublisher(index sysrecords.KV, has func(base.RangeID) bool, logger *slog.Logger) *publisher {
 	return &publisher{index: index, has: has, logger: logger, added: make(chan struct{}, 1), pending: make(map[uint64]*metapb.RangeDescriptor)}
 }
 

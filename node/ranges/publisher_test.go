@@ -15,12 +15,12 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/router/routertest"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // flakyIndex counts writes, and fails the first one.
 type flakyIndex struct {
-	systable.KV
+	sysrecords.KV
 	writes int
 }
 

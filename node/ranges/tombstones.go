@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/nodepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/liveness"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -63,7 +63,7 @@ func (c *Controller) purgeSelf(clean purged) (settled bool, err error) {
 	if err := c.purge(clean, []base.NodeID{c.cfg.Node}); err != nil {
 		return false, err
 	}
-	version, err := systable.ClusterVersion(ctx, c.router)
+	version, err := sysrecords.ClusterVersion(ctx, c.router)
 	return err == nil && !version.Less(base.VersionPurges), err
 }
 
@@ -103,7 +103,7 @@ func (c *Controller) tombstoneMembers(clean purged) (members []base.NodeID, err 
 	if err := c.readTombstones(ctx, clean); err != nil || len(clean) == 0 {
 		return nil, err
 	}
-	records, err := systable.Nodes(ctx, c.router)
+	records, err := sysrecords.Nodes(ctx, c.router)
 	members = []base.NodeID{c.cfg.Node} // a founder writes its record after its start
 	for _, n := range records {
 		if id := base.NodeID(n.NodeId); id != c.cfg.Node && !liveness.IsFinal(n.State) {
@@ -115,7 +115,7 @@ func (c *Controller) tombstoneMembers(clean purged) (members []base.NodeID, err 
 
 // readTombstones makes the keyspaces in clean those that have a tombstone.
 func (c *Controller) readTombstones(ctx context.Context, clean purged) error {
-	dropped, err := systable.Tombstones(ctx, c.router)
+	dropped, err := sysrecords.Tombstones(ctx, c.router)
 	if err != nil {
 		return err
 	}
@@ -199,8 +199,8 @@ func (c *Controller) purgeIndex(ks base.KeyspaceID) (found bool, err error) {
 func (c *Controller) deleteTombstone(ks base.KeyspaceID) error {
 	ctx, cancel := context.WithTimeout(c.ctx, base.RequestTimeout)
 	defer cancel()
-	var t systable.Txn
-	t.Delete(systable.TombstoneKey(ks))
+	var t sysrecords.Txn
+	t.Delete(sysrecords.TombstoneKey(ks))
 	if _, err := t.Commit(ctx, c.router); err != nil {
 		return err
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/meta/change"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -114,7 +114,7 @@ func (c *Controller) checkMembership(ctx context.Context, id base.RangeID, repli
 	}
 	log := c.cfg.Logger.With("range", id, "replica", replica)
 	if len(resp.Kvs) == 0 { // not published yet, or deleted
-		if dropped, err := systable.KeyspaceDropped(ctx, c.router, ks); err == nil && dropped {
+		if dropped, err := sysrecords.KeyspaceDropped(ctx, c.router, ks); err == nil && dropped {
 			log.Info("removing replica", "reason", "keyspace dropped", "keyspace", ks)
 			c.store.RemoveReplica(id)
 		}

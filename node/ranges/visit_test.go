@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/load"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
@@ -204,13 +204,13 @@ func TestPartitionedRangeIsDeletedByTombstone(t *testing.T) {
 	for _, d := range store.FirstDescriptors(1) {
 		must(t, w.c.publish(t.Context(), &state{}, d))
 	}
-	var txn systable.Txn
-	txn.Put(systable.TombstoneKey(100), nil)
+	var txn sysrecords.Txn
+	txn.Put(sysrecords.TombstoneKey(100), nil)
 	_, err := txn.Commit(t.Context(), w.c.router)
 	must(t, err)
 	setNode := func(state metapb.NodeState) { // n2 never answers
-		var txn systable.Txn
-		txn.PutMessage(systable.NodeKey(2), &metapb.NodeRecord{NodeId: 2, State: state})
+		var txn sysrecords.Txn
+		txn.PutMessage(sysrecords.NodeKey(2), &metapb.NodeRecord{NodeId: 2, State: state})
 		_, err := txn.Commit(t.Context(), w.c.router)
 		must(t, err)
 	}
@@ -218,7 +218,7 @@ func TestPartitionedRangeIsDeletedByTombstone(t *testing.T) {
 	collect := func(when string, want int) {
 		t.Helper()
 		collectErr := w.c.collectTombstones(clean)
-		if got, err := systable.Tombstones(t.Context(), w.c.router); err != nil || len(got) != want {
+		if got, err := sysrecords.Tombstones(t.Context(), w.c.router); err != nil || len(got) != want {
 			t.Fatalf("%s: got tombstones %v, errors %v and %v; want %d", when, got, collectErr, err, want)
 		}
 	}

@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/route"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/node/tracing"
 )
 
@@ -153,7 +153,7 @@ func isUnrouted(err error) bool {
 func (r *Router) dropped(ctx context.Context, ks base.KeyspaceID) bool {
 	ctx, cancel := context.WithTimeout(ctx, base.RetryMax)
 	defer cancel()
-	gone, err := systable.KeyspaceDropped(ctx, r, ks)
+	gone, err := sysrecords.KeyspaceDropped(ctx, r, ks)
 	return err == nil && gone
 }
 

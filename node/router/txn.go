@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/txn"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/node/tracing"
 )
 
@@ -51,7 +51,7 @@ func (r *Router) AllowsTxns(ctx context.Context) (bool, error) {
 	if r.store.AllowsTxns() {
 		return true, nil
 	}
-	version, err := systable.ClusterVersion(ctx, r)
+	version, err := sysrecords.ClusterVersion(ctx, r)
 	if err != nil || version.Less(base.VersionTransactions) {
 		return false, err
 	}

@@ -21,7 +21,7 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/router/routertest"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // newTxnCluster returns a cluster with the ranges of "0", "1" and "2" on three nodes, and a fourth node without a range.
@@ -305,7 +305,7 @@ func TestClientLeavesBeforeCommit(t *testing.T) {
 func TestTxnWaitsForClusterVersion(t *testing.T) {
 	c := routertest.New(t, 2, nil)
 	c.Shard(2)
-	put(t, c, c.Nodes[1], base.KeyspaceSys, string(systable.ClusterVersionKey()), base.VersionTransactions.String())
+	put(t, c, c.Nodes[1], base.KeyspaceSys, string(sysrecords.ClusterVersionKey()), base.VersionTransactions.String())
 	c.Intercept(func(m routertest.Message) routertest.Fate {
 		if slices.ContainsFunc(m.Requests, func(q *rangepb.Request) bool { return base.RangeID(q.RangeId) == base.RangeSys && q.Kind == read }) {
 			c.AllowTxns() // only once the node has asked

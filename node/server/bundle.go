@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // bundleStream sends the files of a debug bundle.
@@ -45,9 +45,9 @@ func (s *clusterService) Bundle(req *clusterpb.BundleRequest, stream grpc.Server
 	if err := addMessages(out, "status.json", st); err != nil || !s.hasReplica(base.KeyspaceSys) {
 		return err
 	}
-	local := systable.Serializable(n.Router)
-	policies, policiesErr := systable.Policies(out.Context(), local)
-	operations, operationsErr := systable.Operations(out.Context(), local)
+	local := sysrecords.Serializable(n.Router)
+	policies, policiesErr := sysrecords.Policies(out.Context(), local)
+	operations, operationsErr := sysrecords.Operations(out.Context(), local)
 	return errors.Join(policiesErr, operationsErr, addMessages(out, "policies.jsonl", policies...), addMessages(out, "operations.jsonl", operations...))
 }
 

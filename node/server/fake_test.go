@@ -29,9 +29,9 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/watchhub"
 	"github.com/cairndb/cairn/node/auth"
-	"github.com/cairndb/cairn/node/delivery"
+	"github.com/cairndb/cairn/node/configsync"
 	"github.com/cairndb/cairn/node/membership"
-	"github.com/cairndb/cairn/node/ops"
+	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/router"
 	nodeshards "github.com/cairndb/cairn/node/shards"
 	"github.com/cairndb/cairn/node/watch"
@@ -76,7 +76,7 @@ type fakeNode struct {
 	open        func(watch.Sink) watch.Stream
 
 	leases     *fakeLeases
-	operations *ops.Manager
+	operations *operations.Manager
 
 	mu           sync.Mutex
 	commands     []*kvpb.Command // written
@@ -97,7 +97,7 @@ func newFakeNode() *fakeNode {
 
 func (n *fakeNode) parts() Parts {
 	return Parts{Router: n, Leases: n.leases, Watches: n, Keyspaces: n, Members: n, Maintenance: n, Operations: n.operations, Store: n, Shards: &nodeshards.Shards{},
-		Users: noUsers{}, Delivery: delivery.New(delivery.Config{})}
+		Users: noUsers{}, Delivery: configsync.New(configsync.Config{})}
 }
 
 // noUsers is a cluster without users. The tests of package node have real ones.

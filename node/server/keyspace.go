@@ -12,7 +12,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // keyspace returns the keyspace for which a call of etcd's API was admitted. Only Range and Watch may name one of Cairn's own.
@@ -56,10 +56,10 @@ func (c *services) splits(ks base.KeyspaceID) bool {
 func hideSecrets(ks base.KeyspaceID, key []byte, rangeEnd *[]byte) error {
 	switch end := string(*rangeEnd); {
 	case ks != base.KeyspaceSys:
-	case string(key) >= systable.SecretPrefix:
+	case string(key) >= sysrecords.SecretPrefix:
 		return rpctypes.ErrGRPCPermissionDenied
-	case end == "\x00" || end > systable.SecretPrefix:
-		*rangeEnd = []byte(systable.SecretPrefix)
+	case end == "\x00" || end > sysrecords.SecretPrefix:
+		*rangeEnd = []byte(sysrecords.SecretPrefix)
 	}
 	return nil
 }

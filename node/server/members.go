@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/meta/liveness"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // memberService implements etcd's Cluster service. Its members are the cluster's nodes, whether or not they hold a replica of the client's keyspace.
@@ -28,7 +28,7 @@ func (s *memberService) MemberList(ctx context.Context, req *pb.MemberListReques
 	nodes := s.services.node().Members.Nodes()
 	if req.Linearizable {
 		var err error
-		if nodes, err = systable.Nodes(ctx, s.services.node().Router); err != nil {
+		if nodes, err = sysrecords.Nodes(ctx, s.services.node().Router); err != nil {
 			return nil, err
 		}
 	}

@@ -9,7 +9,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // ListNodes lists the node records in `sys`, or those known to this node if `sys` is not readable, with the latest health report of the leader of `sys`.
@@ -19,7 +19,7 @@ func (s *clusterService) ListNodes(ctx context.Context, req *clusterpb.ListNodes
 	if !req.Local {
 		reading, cancel := context.WithTimeout(ctx, s.services.StatusTimeout)
 		defer cancel()
-		if read, err := systable.Nodes(reading, s.services.node().Router); err == nil {
+		if read, err := sysrecords.Nodes(reading, s.services.node().Router); err == nil {
 			records, remembered = read, false
 		} else if ctx.Err() != nil {
 			return nil, ctx.Err()

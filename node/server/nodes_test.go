@@ -16,7 +16,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // ownClient marks requests as those of Cairn's own client.
@@ -32,7 +32,7 @@ func TestListNodes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	n.sys = []*mvccpb.KeyValue{{Key: systable.NodeKey(2), Value: raw}}
+	n.sys = []*mvccpb.KeyValue{{Key: sysrecords.NodeKey(2), Value: raw}}
 	n.health = []*metapb.NodeHealth{{NodeId: 2, HeardMicros: 5, SuspectedMicros: 7, Why: "it is silent"}, {NodeId: 3, HeardMicros: -1}}
 	n.healthBy, n.healthAge = 1, time.Second
 	cl := clusterpb.NewClusterClient(serveFake(t, n))

@@ -15,13 +15,13 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/ops"
+	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/router"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// opsNode is a node with an ops.Manager. It implements the manager's cluster and store: the only range is that of the keyspace default, with the voters n2
+// opsNode is a node with an operations.Manager. It implements the manager's cluster and store: the only range is that of the keyspace default, with the voters n2
 // and n3.
 type opsNode struct {
 	*fakeNode
@@ -42,10 +42,10 @@ func newOpsNode(t *testing.T, id, leader base.NodeID, nodes []*metapb.NodeRecord
 		o.sys = append(o.sys, &mvccpb.KeyValue{Key: key, Value: raw, ModRevision: 1})
 	}
 	for _, r := range nodes {
-		put(systable.NodeKey(r.NodeId), r)
+		put(sysrecords.NodeKey(r.NodeId), r)
 	}
-	put(systable.OperationKey(7), &metapb.Operation{OpId: 7, Generation: 1, State: metapb.OperationState_OPERATION_STATE_DONE})
-	o.operations = ops.New(ops.Config{Node: id, Cluster: o, Store: o, UnixMicros: func() int64 { return 1 }})
+	put(sysrecords.OperationKey(7), &metapb.Operation{OpId: 7, Generation: 1, State: metapb.OperationState_OPERATION_STATE_DONE})
+	o.operations = operations.New(operations.Config{Node: id, Cluster: o, Store: o, UnixMicros: func() int64 { return 1 }})
 	return o
 }
 

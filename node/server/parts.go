@@ -21,7 +21,7 @@ import (
 	"github.com/cairndb/cairn/node/console"
 	"github.com/cairndb/cairn/node/events"
 	"github.com/cairndb/cairn/node/lease"
-	"github.com/cairndb/cairn/node/ops"
+	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/watch"
 )
@@ -36,7 +36,7 @@ type Parts struct {
 	Members     Members
 	Users       Users
 	Maintenance Maintenance
-	Operations  *ops.Manager
+	Operations  *operations.Manager
 	Store       Store
 	Shards      Shards
 	Events      *events.Log

@@ -34,7 +34,7 @@ import (
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/membership"
-	"github.com/cairndb/cairn/node/ops"
+	"github.com/cairndb/cairn/node/operations"
 	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/transport"
 )
@@ -82,7 +82,7 @@ func (c *Config) EnsureDefaults() {
 	c.MaxRequestBytes = cmp.Or(c.MaxRequestBytes, eval.MaxRequestBytes)
 	c.MaxTxnOps = cmp.Or(c.MaxTxnOps, eval.MaxTxnOps)
 	c.RequestTimeout = cmp.Or(c.RequestTimeout, base.RequestTimeout)
-	c.StatusTimeout = cmp.Or(c.StatusTimeout, ops.StatusTimeout)
+	c.StatusTimeout = cmp.Or(c.StatusTimeout, operations.StatusTimeout)
 }
 
 // Validate returns all problems, joined.

@@ -14,7 +14,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/meta/route"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // ListShards asks all nodes about their copies, because the index still names a leader that has died. It needs no quorum.
@@ -60,9 +60,9 @@ func (s *clusterService) ListShards(ctx context.Context, req *clusterpb.ListShar
 
 // shardGroups returns the records of all shard groups. Without a quorum of `sys` they may be stale.
 func (c *services) shardGroups(ctx context.Context) (records []*metapb.KeyspaceRecord, err error) {
-	for _, from := range []systable.Reader{c.node().Router, systable.Serializable(c.node().Router)} {
+	for _, from := range []sysrecords.Reader{c.node().Router, sysrecords.Serializable(c.node().Router)} {
 		ctx, cancel := context.WithTimeout(ctx, c.StatusTimeout)
-		records, err = systable.Keyspaces(ctx, from)
+		records, err = sysrecords.Keyspaces(ctx, from)
 		if cancel(); err == nil {
 			break
 		}

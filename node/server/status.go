@@ -19,7 +19,7 @@ import (
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/membership"
-	"github.com/cairndb/cairn/node/ops"
+	"github.com/cairndb/cairn/node/operations"
 )
 
 // answer is a node's response to a status request, or the error.
@@ -62,7 +62,7 @@ func (c *services) askAll(ctx context.Context, req *clusterpb.NodeStatusRequest)
 
 	answers := make([]answer, len(nodes))
 	var g errgroup.Group
-	g.SetLimit(ops.StatusFanout)
+	g.SetLimit(operations.StatusFanout)
 	for i, n := range nodes {
 		answers[i].record = n
 		if liveness.IsFinal(n.State) {

@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 func descriptor(generation uint64, replicas ...uint64) *metapb.RangeDescriptor {
@@ -158,7 +158,7 @@ func TestMemberList(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		n.sys = append(n.sys, &mvccpb.KeyValue{Key: systable.NodeKey(r.NodeId), Value: raw})
+		n.sys = append(n.sys, &mvccpb.KeyValue{Key: sysrecords.NodeKey(r.NodeId), Value: raw})
 	}
 	one := &pb.Member{ID: 1, Name: "n1", PeerURLs: []string{"http://h1:1"}, ClientURLs: []string{"http://h1:1"}}
 	three := &pb.Member{ID: 3, PeerURLs: []string{"http://h2:1"}}

@@ -12,7 +12,7 @@
 //	monitor.go   reads the status of a storage, and paces its copying
 //	status.go    answers for node/ranges and node/placement
 //	inspect.go   answers for operators
-//	configure.go settings and health, for node/delivery
+//	configure.go settings and health, for node/configsync
 //	agent.go     a storage in another process
 package shards
 

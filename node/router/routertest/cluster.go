@@ -24,7 +24,7 @@ import (
 	"github.com/cairndb/cairn/meta/route"
 	"github.com/cairndb/cairn/node/router"
 	"github.com/cairndb/cairn/node/store"
-	"github.com/cairndb/cairn/node/systable"
+	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/raftgroup"
 	"github.com/cairndb/cairn/transport"
 )
@@ -96,7 +96,7 @@ func New(t testing.TB, nodes int, add func(*Node)) *Cluster {
 	}
 	c.Publish(firstRanges()...)
 	record := Encode(&metapb.KeyspaceRecord{KeyspaceId: uint64(Sharded), Name: "sharded"})
-	_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, string(systable.KeyspaceKey("sharded")), string(record))
+	_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, string(sysrecords.KeyspaceKey("sharded")), string(record))
 	c.must(err)
 	return c
 }

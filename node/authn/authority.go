@@ -1,0 +1,227 @@
+package authn
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// Cluster reads and writes `sys`, and calls other nodes. router.Router implements it.
+type Cluster interface {
+	sysrecords.KV
+	Conn(base.NodeID) grpc.ClientConnInterface
+	Where(ks base.KeyspaceID, key []byte) router.Location
+}
+
+// Authority is a member's part in the cluster's CA. It is safe for concurrent use.
+type Authority struct {
+	trustpb.UnimplementedTrustServer
+	trustpb.UnimplementedSignerServer
+	creds   *Credentials
+	cluster Cluster
+	// founderUses is the number of uses of the token with which the cluster is created.
+	founderUses int
+
+	syncing chan struct{} // semaphore of sync, so that an older read never replaces a newer one
+	swept   time.Time     // last deletion of expired certificates; used only by run
+	wake    chan struct{} // capacity 1
+	ctx     context.Context
+	cancel  context.CancelFunc
+	wg      sync.WaitGroup
+}
+
+var errInsecure = &base.Refused{For: base.RefusedState, Reason: "this cluster is insecure and has no CA", Instead: "create one with cairn ca init"}
+
+// NewAuthority returns the Authority of a member. If the node has founded the cluster, its token admits the given number of other nodes, but at
+// least TokenUses.
+func NewAuthority(creds *Credentials, cluster Cluster, others int) *Authority {
+	a := &Authority{creds: creds, cluster: cluster, founderUses: max(others, TokenUses), syncing: make(chan struct{}, 1), wake: make(chan struct{}, 1)}
+	a.ctx, a.cancel = context.WithCancel(context.Background())
+	return a
+}
+
+// Start starts the background work.
+func (a *Authority) Start() { a.wg.Go(a.run) }
+
+// Stop stops it.
+func (a *Authority) Stop() {
+	a.cancel()
+	a.wg.Wait()
+}
+
+func (a *Authority) now() time.Time { return a.creds.cfg.Now() }
+
+// read returns the cluster's record and its revision. In an insecure cluster the record is empty and the revision 0.
+func (a *Authority) read(ctx context.Context) (*trustpb.TrustRecord, int64, error) {
+	kv, err := sysrecords.Get(ctx, a.cluster, sysrecords.TrustKey())
+	if err != nil {
+		return nil, 0, err
+	}
+	r := &trustpb.TrustRecord{}
+	return r, kv.ModRevision, sysrecords.Decode(kv, r)
+}
+
+// errUnchanged is returned to update if there is nothing to write.
+var errUnchanged = errors.New("unchanged")
+
+// update changes the cluster's record by compare-and-swap, together with what change adds to the transaction. All records of this package are
+// written that way, so change may rely on any that it reads. After a conflict, change is called again.
+func (a *Authority) update(ctx context.Context, change func(*trustpb.TrustRecord, *sysrecords.Txn) error) error {
+	for range updateTries {
+		r, revision, err := a.read(ctx)
+		if err != nil {
+			return err
+		}
+		var txn sysrecords.Txn
+		txn.At(sysrecords.TrustKey(), revision)
+		if err := change(r, &txn); err == errUnchanged {
+			return nil
+		} else if err != nil {
+			return err
+		}
+		txn.PutMessage(sysrecords.TrustKey(), r)
+		if done, err := txn.Commit(ctx, a.cluster); done || err != nil {
+			return err
+		}
+	}
+	return &base.Throttled{What: "changes of certificates and tokens", RetryAfter: syncRetry}
+}
+
+// signing returns the authority that signs, or nil in an insecure cluster.
+func signing(r *trustpb.TrustRecord) *trustpb.Authority {
+	if len(r.GetAuthorities()) == 0 {
+		return nil
+	}
+	return r.Authorities[len(r.Authorities)-1]
+}
+
+// addAuthority adds a new CA, whose key only this node holds at first. previous cross-signs it, unless it is nil.
+func (a *Authority) addAuthority(r *trustpb.TrustRecord, previous *pki.Authority) error {
+	next := &trustpb.Authority{Number: signing(r).GetNumber() + 1}
+	ca, err := pki.NewAuthority(a.creds.cfg.Identity().ClusterId, next.Number, a.now())
+	if err != nil {
+		return err
+	}
+	next.Certificate = ca.Certificate.Raw
+	if previous == nil {
+		r.Authorities, r.Revoked = nil, nil
+	} else if next.CrossSigned, err = previous.CrossSign(ca); err != nil {
+		return err
+	}
+	r.Authorities = append(r.Authorities, next)
+	_, sealKey := a.creds.PublicKeys()
+	sealed, err := ca.Seal(sealKey)
+	r.SealedKeys = map[uint64][]byte{uint64(a.creds.self()): sealed}
+	return errors.Join(err, a.shareKey(r, ca))
+}
+
+// InitAuthority implements trustpb.TrustServer.
+func (a *Authority) InitAuthority(ctx context.Context, _ *trustpb.InitAuthorityRequest) (*trustpb.InitAuthorityResponse, error) {
+	if err := sysrecords.RequireVersion(ctx, a.cluster, base.VersionSecurity); err != nil {
+		return nil, err
+	}
+	steps := []func(*trustpb.TrustRecord, *sysrecords.Txn) error{
+		func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error {
+			if signing(r) != nil {
+				return errUnchanged
+			}
+			if err := a.creds.change(func(v *view) error { return ensureKeys(v.state) }); err != nil {
+				return err
+			}
+			return a.addAuthority(r, nil)
+		},
+		// A node may have joined without a token just before its sponsor knew of the CA. It is among those that the next round calls.
+		func(*trustpb.TrustRecord, *sysrecords.Txn) error { return errUnchanged },
+		func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error { r.AllNodesReady = true; return nil },
+	}
+	for _, step := range steps {
+		if _, err := a.syncEvery(ctx); err != nil {
+			return nil, err
+		}
+		if err := a.update(ctx, step); err != nil {
+			return nil, err
+		}
+	}
+	nodes, err := a.syncEvery(ctx)
+	return &trustpb.InitAuthorityResponse{Nodes: nodes}, err
+}
+
+// RotateAuthority implements trustpb.TrustServer. One step is enough: nodes know each other by their keys, and certificates of the new CA come with
+// the cross-signed one, so they are valid for clients and nodes that know only the previous CA.
+func (a *Authority) RotateAuthority(ctx context.Context, req *trustpb.RotateAuthorityRequest) (*trustpb.RotateAuthorityResponse, error) {
+	r, _, err := a.read(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if !r.AllNodesReady {
+		return nil, errInsecure
+	}
+	if req.Now { // needs no key, so it also repairs a cluster that has lost all holders
+		err = a.update(ctx, func(r *trustpb.TrustRecord, txn *sysrecords.Txn) error {
+			tokens, err := sysrecords.Tokens(ctx, a.cluster)
+			for _, t := range tokens {
+				txn.Delete(sysrecords.TokenKey(t.Id))
+			}
+			return errors.Join(err, a.addAuthority(r, nil))
+		})
+	} else {
+		err = a.onHolder(r, func(holder trustpb.SignerClient) error {
+			_, err := holder.Succeed(ctx, &trustpb.SucceedRequest{Authority: signing(r).Number})
+			return err
+		})
+	}
+	if err != nil {
+		return nil, err
+	}
+	nodes, err := a.syncAll(ctx)
+	return &trustpb.RotateAuthorityResponse{Authority: signing(r).Number + 1, Nodes: nodes}, err
+}
+
+// Succeed implements trustpb.SignerServer.
+func (a *Authority) Succeed(ctx context.Context, req *trustpb.SucceedRequest) (*trustpb.SucceedResponse, error) {
+	return &trustpb.SucceedResponse{}, a.update(ctx, func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error {
+		if signing(r).GetNumber() != req.Authority {
+			return errUnchanged
+		}
+		if len(r.Authorities) >= maxAuthorities {
+			return status.Errorf(codes.FailedPrecondition, "%d CAs are still trusted: wait until the oldest ends (cairn ca status), or distrust all with --now",
+				len(r.Authorities))
+		}
+		previous, err := a.unseal(r)
+		if err != nil {
+			return err
+		}
+		keepUntil(signing(r), a.now().Add(NodeLifetime))
+		return a.addAuthority(r, previous)
+	})
+}
+
+func keepUntil(a *trustpb.Authority, t time.Time) {
+	a.NeededUntilUnixMicros = max(a.NeededUntilUnixMicros, t.UnixMicro())
+}
+
+// GetAuthority implements trustpb.TrustServer.
+func (a *Authority) GetAuthority(ctx context.Context, _ *trustpb.GetAuthorityRequest) (*trustpb.GetAuthorityResponse, error) {
+	r, _, err := a.read(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if signing(r) == nil {
+		return nil, errInsecure
+	}
+	nodes, err := a.syncAll(ctx)
+	return &trustpb.GetAuthorityResponse{Authorities: r.Authorities, KeyHolders: slices.Sorted(maps.Keys(r.SealedKeys)), Nodes: nodes}, err
+}

@@ -1,0 +1,119 @@
+package authn
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// authorityOf returns the trusted authority that has signed a certificate, or nil.
+func authorityOf(c *trustpb.CertificateRecord, r *trustpb.TrustRecord) *trustpb.Authority {
+	for _, a := range r.Authorities {
+		if a.Number == c.Authority {
+			return a
+		}
+	}
+	return nil
+}
+
+func isValid(c *trustpb.CertificateRecord, r *trustpb.TrustRecord, now time.Time) bool {
+	_, revoked := r.Revoked[c.Serial]
+	return !revoked && now.UnixMicro() <= c.ExpiresUnixMicros && authorityOf(c, r) != nil
+}
+
+// IssueCertificate implements trustpb.TrustServer. It returns only certificates that it has recorded, so that each can be revoked.
+func (a *Authority) IssueCertificate(ctx context.Context, req *trustpb.IssueCertificateRequest) (*trustpb.IssueCertificateResponse, error) {
+	if err := pki.CheckUser(req.User); err != nil {
+		return nil, &base.Refused{For: base.RefusedMalformed, Reason: err.Error()}
+	}
+	ttl, err := lifetime(req.TtlMicros, UserLifetime, maxUserLifetime)
+	if err != nil {
+		return nil, err
+	}
+	var resp *trustpb.IssueCertificateResponse
+	err = a.update(ctx, func(r *trustpb.TrustRecord, txn *sysrecords.Txn) error {
+		signed, err := a.sign(ctx, r, &trustpb.SignRequest{PublicKey: req.PublicKey, User: req.User, TtlMicros: ttl.Microseconds()})
+		if err != nil {
+			return err
+		}
+		leaf, err := x509.ParseCertificate(signed.Chain[0])
+		if err != nil {
+			return err
+		}
+		resp = &trustpb.IssueCertificateResponse{Chain: signed.Chain, Record: &trustpb.CertificateRecord{
+			Serial: pki.Serial(leaf), User: req.User, Authority: signed.Authority, ExpiresUnixMicros: leaf.NotAfter.UnixMicro(),
+		}}
+		for _, ca := range r.Authorities {
+			resp.Authorities = append(resp.Authorities, ca.Certificate)
+		}
+		keepUntil(signing(r), leaf.NotAfter) // if a later authority has signed, the transaction fails
+		txn.PutMessage(sysrecords.CertificateKey(resp.Record.Serial), resp.Record)
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	if ca := a.creds.view.Load().files.serverCA(a.now()); ca != nil {
+		resp.Authorities = append(resp.Authorities, ca.Raw) // clients see the certificate of --cert, which the cluster's CAs do not verify
+	}
+	for _, n := range a.creds.cfg.Registry.Nodes() {
+		if !liveness.IsFinal(n.State) && n.Address != "" {
+			resp.Addresses = append(resp.Addresses, n.Address)
+		}
+	}
+	return resp, nil
+}
+
+func (a *Authority) validCertificates(ctx context.Context, r *trustpb.TrustRecord) ([]*trustpb.CertificateRecord, error) {
+	all, err := sysrecords.Certificates(ctx, a.cluster)
+	return slices.DeleteFunc(all, func(c *trustpb.CertificateRecord) bool { return !isValid(c, r, a.now()) }), err
+}
+
+// ListCertificates implements trustpb.TrustServer.
+func (a *Authority) ListCertificates(ctx context.Context, _ *trustpb.ListCertificatesRequest) (*trustpb.ListCertificatesResponse, error) {
+	r, _, err := a.read(ctx)
+	if err != nil {
+		return nil, err
+	}
+	valid, err := a.validCertificates(ctx, r)
+	return &trustpb.ListCertificatesResponse{Certificates: valid}, err
+}
+
+// RevokeCertificates implements trustpb.TrustServer.
+func (a *Authority) RevokeCertificates(ctx context.Context, req *trustpb.RevokeCertificatesRequest) (*trustpb.RevokeCertificatesResponse, error) {
+	resp := &trustpb.RevokeCertificatesResponse{}
+	err := a.update(ctx, func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error {
+		valid, err := a.validCertificates(ctx, r)
+		resp.Revoked = slices.DeleteFunc(valid, func(c *trustpb.CertificateRecord) bool { return c.Serial != req.GetSerial() && c.User != req.GetUser() })
+		switch {
+		case err != nil:
+			return err
+		case len(resp.Revoked) == 0 && req.GetUser() == "":
+			return &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("no valid certificate has the serial number %q", req.GetSerial()),
+				Instead: "list them with cairn cert ls"}
+		case len(resp.Revoked) == 0:
+			return errUnchanged
+		case len(r.Revoked)+len(resp.Revoked) > maxRevoked:
+			return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("%d certificates are revoked already", len(r.Revoked)),
+				Instead: "take the user's roles away, or distrust all certificates with cairn ca rotate --now"}
+		case r.Revoked == nil:
+			r.Revoked = make(map[string]int64)
+		}
+		for _, c := range resp.Revoked {
+			r.Revoked[c.Serial] = c.ExpiresUnixMicros
+		}
+		return nil
+	})
+	if err == nil && len(resp.Revoked) > 0 {
+		resp.Nodes, err = a.syncAll(ctx)
+	}
+	return resp, err
+}

@@ -1,0 +1,223 @@
+package authn
+
+import (
+	"context"
+	"crypto/x509"
+	"fmt"
+	"maps"
+	"math"
+	"net"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/caller"
+	"github.com/cairndb/cairn/internal/openfiles"
+	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// identity is the other end of a connection, with what is needed to check it again.
+type identity struct {
+	caller.Caller
+	chains [][]*x509.Certificate // of a user, each from its certificate to a root
+	shown  []*x509.Certificate   // of a node, as it has sent them
+	since  time.Time             // of the connection
+	left   time.Time             // when the node was first seen to be decommissioned
+}
+
+// account is a set of connections with a common limit.
+type account struct {
+	name string
+	most int
+}
+
+// accounts returns those against which a connection counts, if the process may open a number of files.
+func (id identity) accounts(raw net.Conn, files int) []account {
+	own := account{id.String(), min(maxConnections, files/accountShare)}
+	clients := account{"all clients", files / openfiles.ClientsShare}
+	switch id.Kind {
+	case caller.Node:
+		return []account{{own.name, math.MaxInt}}
+	case caller.Anonymous:
+		own.name = "host " + caller.Network(raw.RemoteAddr().String()).String()
+		return []account{own, {"clients without a certificate", files / anonymousShare}, clients}
+	}
+	return []account{own, clients}
+}
+
+// connections holds the TLS connections, so that each can be closed when its credentials end.
+type connections struct {
+	files int // that the process may open
+
+	mu        sync.Mutex
+	open      map[net.Conn]identity
+	count     map[string]int  // of the open ones, by the name of an account
+	nodeHosts map[string]bool // hosts at which a node has authenticated since the start
+}
+
+// Origin returns the name under which limits count a new connection, and whether a node has authenticated at its address. Such an address is counted
+// alone, so that other machines of its network cannot use up its share.
+func (c *Credentials) Origin(raw net.Conn) (host string, node bool) {
+	c.conns.mu.Lock()
+	defer c.conns.mu.Unlock()
+	if host := hostOf(raw); c.conns.nodeHosts[host] {
+		return host, true
+	}
+	return caller.Network(raw.RemoteAddr().String()).String(), false
+}
+
+// track adds a connection. It checks the identity afterwards, so that no change between the handshake and a review is missed.
+func (c *Credentials) track(raw net.Conn, id identity) error {
+	s := &c.conns
+	s.mu.Lock()
+	if s.open == nil {
+		s.open, s.count, s.nodeHosts = make(map[net.Conn]identity), make(map[string]int), make(map[string]bool)
+	}
+	accounts := id.accounts(raw, s.files)
+	for _, a := range accounts {
+		if s.count[a.name] >= a.most {
+			s.mu.Unlock()
+			return fmt.Errorf("reached the limit of %d connections for %s; the process may open %d files", a.most, a.name, s.files)
+		}
+	}
+	for _, a := range accounts {
+		s.count[a.name]++
+	}
+	id.since = c.cfg.Now()
+	s.open[raw] = id
+	if id.Kind == caller.Node {
+		s.nodeHosts[hostOf(raw)] = true
+	}
+	s.mu.Unlock()
+	return c.check(id)
+}
+
+// review closes the connections whose credentials have ended, and forgets the closed ones. When it returns, no such connection is open.
+func (c *Credentials) review() {
+	s := &c.conns
+	s.mu.Lock()
+	open := maps.Clone(s.open)
+	s.mu.Unlock()
+	for raw, id := range open {
+		if !isClosed(raw) {
+			err := c.check(id)
+			if err == nil || c.departing(raw, id) {
+				continue
+			}
+			if raw.Close() == nil && c.complaints.first(err.Error(), c.cfg.Now()) {
+				c.cfg.Logger.Info("closed a connection", "host", hostOf(raw), "reason", err)
+			}
+		}
+		s.forget(raw)
+	}
+}
+
+// departing reports whether a connection is that of a node which has just been decommissioned, and still forwards the
+// last requests of its clients. A node that was removed by force gets no such time.
+func (c *Credentials) departing(raw net.Conn, id identity) bool {
+	if id.Kind != caller.Node || !c.cfg.Registry.Record(id.Node).GetDecommissioned() {
+		return false
+	}
+	s := &c.conns
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	id, open := s.open[raw]
+	if open && id.left.IsZero() {
+		id.left = time.Now()
+		s.open[raw] = id
+	}
+	return open && time.Since(id.left) < base.DepartureTimeout
+}
+
+// closeUnrecorded closes the connections of nodes that are still known only by their certificates after recordWait, unless `sys` has their records.
+func (c *Credentials) closeUnrecorded(ctx context.Context, sys sysrecords.KV) error {
+	c.conns.mu.Lock()
+	open := maps.Clone(c.conns.open)
+	c.conns.mu.Unlock()
+	maps.DeleteFunc(open, func(_ net.Conn, id identity) bool {
+		return id.Kind != caller.Node || c.cfg.Now().Sub(id.since) < recordWait || c.cfg.Registry.Record(id.Node).GetPublicKey() != nil
+	})
+	if len(open) == 0 {
+		return nil
+	}
+	nodes, err := sysrecords.Nodes(ctx, sys)
+	if err != nil {
+		return err
+	}
+	for raw, id := range open {
+		if !slices.ContainsFunc(nodes, func(n *metapb.NodeRecord) bool { return n.NodeId == uint64(id.Node) }) && raw.Close() == nil {
+			c.cfg.Logger.Warn("closed the connection of a node that has a certificate, but no record: the CA may be stolen",
+				"host", hostOf(raw), "peer", id.Node, "remedy", "cairn ca rotate --now")
+		}
+	}
+	return nil
+}
+
+func (s *connections) forget(raw net.Conn) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	id, ok := s.open[raw]
+	if !ok {
+		return
+	}
+	delete(s.open, raw)
+	for _, a := range id.accounts(raw, s.files) {
+		if s.count[a.name]--; s.count[a.name] == 0 {
+			delete(s.count, a.name)
+		}
+	}
+}
+
+// isClosed reports whether a socket was closed by its owner. It makes no system call.
+func isClosed(c net.Conn) bool {
+	socket, ok := c.(syscall.Conn)
+	if !ok {
+		return false
+	}
+	raw, err := socket.SyscallConn()
+	return err != nil || raw.Control(func(uintptr) {}) != nil
+}
+
+// check returns an error if an identity that was verified is no longer valid.
+func (c *Credentials) check(id identity) error {
+	switch id.Kind {
+	case caller.Node:
+		r := c.cfg.Registry.Record(id.Node)
+		if liveness.IsFinal(r.GetState()) {
+			return fmt.Errorf("%s was removed from the cluster", id.Node)
+		}
+		if string(r.GetPublicKey()) != id.Key { // only its certificate vouches for it
+			_, err := c.identify(id.shown)
+			return err
+		}
+	case caller.Joiner:
+		// A caller that has just joined must receive its response, even if it has replaced a node and so ended the token.
+		if c.owner([]byte(id.Key)) == nil && !slices.ContainsFunc(c.tokens(false), func(t pki.Token) bool { return t.ID == id.Name }) {
+			return fmt.Errorf("join token %s has ended", id.Name)
+		}
+	case caller.User:
+		return c.checkUser(id)
+	}
+	return nil
+}
+
+func (c *Credentials) checkUser(id identity) error {
+	v, now := c.view.Load(), c.cfg.Now()
+	serial := pki.Serial(id.chains[0][0])
+	valid := func(chain []*x509.Certificate) bool {
+		expired := slices.ContainsFunc(chain, func(c *x509.Certificate) bool { return now.After(c.NotAfter) })
+		return !expired && v.userRoots[string(chain[len(chain)-1].Raw)]
+	}
+	if _, revoked := v.state.Trust.GetRevoked()[serial]; revoked {
+		return fmt.Errorf("certificate %s of user %s was revoked", serial, id.Name)
+	}
+	if !slices.ContainsFunc(id.chains, valid) {
+		return fmt.Errorf("certificate %s of user %s has expired, or its CA is no longer trusted", serial, id.Name)
+	}
+	return nil
+}

@@ -1,0 +1,120 @@
+package authn
+
+import (
+	"bytes"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"os"
+	"time"
+)
+
+// files holds the operator's own certificates.
+type files struct {
+	contents    [3]string        // of the certificate, the key, and the CAs
+	certificate *tls.Certificate // nil: none
+	clientCAs   []*x509.Certificate
+}
+
+func readContents(o *Options) (contents [3]string, err error) {
+	for i, path := range []string{o.CertFile, o.KeyFile, o.ClientCAFile} {
+		if path == "" {
+			continue
+		}
+		raw, err := os.ReadFile(path)
+		if err != nil {
+			return contents, err
+		}
+		contents[i] = string(raw)
+	}
+	return contents, nil
+}
+
+func readFiles(o *Options) (f files, err error) {
+	if f.contents, err = readContents(o); err != nil {
+		return f, err
+	}
+	if o.CertFile != "" {
+		pair, err := tls.X509KeyPair([]byte(f.contents[0]), []byte(f.contents[1]))
+		if err != nil {
+			return f, fmt.Errorf("--cert %s and --key %s: %w", o.CertFile, o.KeyFile, err)
+		}
+		f.certificate = &pair
+	}
+	if o.ClientCAFile != "" {
+		if f.clientCAs, err = parseCertificates([]byte(f.contents[2])); err != nil {
+			return f, fmt.Errorf("--client-ca %s: %w", o.ClientCAFile, err)
+		}
+	}
+	return f, nil
+}
+
+// parseCertificates parses PEM. It rejects a truncated file, which would distrust the missing CAs.
+func parseCertificates(rest []byte) (all []*x509.Certificate, err error) {
+	for {
+		var block *pem.Block
+		if block, rest = pem.Decode(rest); block == nil {
+			break
+		}
+		c, err := x509.ParseCertificate(block.Bytes)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, c)
+	}
+	if len(all) == 0 || bytes.Contains(rest, []byte("-----")) {
+		return nil, errors.New("want complete certificates in PEM")
+	}
+	return all, nil
+}
+
+// serverCA returns the CA of --client-ca that verifies the certificate of --cert, or nil.
+func (f *files) serverCA(now time.Time) *x509.Certificate {
+	if f.certificate == nil {
+		return nil
+	}
+	opts := x509.VerifyOptions{Roots: x509.NewCertPool(), Intermediates: x509.NewCertPool(), CurrentTime: now}
+	for _, ca := range f.clientCAs {
+		opts.Roots.AddCert(ca)
+	}
+	opts.Intermediates.AppendCertsFromPEM([]byte(f.contents[0]))
+	chains, err := f.certificate.Leaf.Verify(opts)
+	if err != nil {
+		return nil
+	}
+	return chains[0][len(chains[0])-1]
+}
+
+// reloadFiles uses the operator's files if they have changed. While they are invalid, as when only one of a pair is replaced, the previous ones stay.
+func (c *Credentials) reloadFiles() {
+	if contents, err := readContents(&c.cfg.Options); err == nil && contents == c.view.Load().files.contents {
+		return
+	}
+	f, err := readFiles(&c.cfg.Options)
+	if err == nil {
+		err = c.change(func(v *view) error { v.files = f; return nil })
+	}
+	if err != nil {
+		if c.complaints.first(err.Error(), c.cfg.Now()) {
+			c.cfg.Logger.Warn("cannot reload certificates; keeping the previous ones", "error", err)
+		}
+		return
+	}
+	c.cfg.Logger.Info("reloaded certificates")
+	c.checkFiles(f)
+}
+
+// checkFiles warns of a certificate that clients will reject. It is no error: clients may use another name, and the other nodes do not need it.
+func (c *Credentials) checkFiles(f files) {
+	if f.certificate == nil {
+		return
+	}
+	if err := f.certificate.Leaf.VerifyHostname(c.cfg.Host); err != nil {
+		c.cfg.Logger.Warn("the certificate of --cert is not valid for the advertised address", "error", err)
+	}
+	if end := f.certificate.Leaf.NotAfter; c.cfg.Now().After(end) {
+		c.cfg.Logger.Warn("the certificate of --cert has expired", "at", end)
+	}
+}

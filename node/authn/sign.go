@@ -1,0 +1,135 @@
+package authn
+
+import (
+	"bytes"
+	"context"
+	"crypto/x509"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/trustpb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/node/pki"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// unseal returns the CA that signs, if this node holds its key.
+func (a *Authority) unseal(r *trustpb.TrustRecord) (*pki.Authority, error) {
+	sealed, ok := r.SealedKeys[uint64(a.creds.self())]
+	if !ok {
+		return nil, fmt.Errorf("%s does not hold the CA's key", a.creds.self())
+	}
+	return pki.Unseal(signing(r).Certificate, sealed, a.creds.view.Load().sealKey)
+}
+
+// shareKey seals the CA's key for the nodes with a replica of `sys`. Any holder adds such nodes, so the key
+// follows the range even if all its replicas move at once. Only the leader removes others, because it knows the current replicas, and holds the key.
+func (a *Authority) shareKey(r *trustpb.TrustRecord, ca *pki.Authority) (err error) {
+	sys := a.cluster.Where(base.KeyspaceSys, nil)
+	replicas := sys.Range.GetReplicas()
+	for _, replica := range replicas {
+		node := a.creds.cfg.Registry.Record(base.NodeID(replica.NodeId))
+		if r.SealedKeys[replica.NodeId] != nil || len(node.GetSealKey()) == 0 || liveness.IsFinal(node.State) {
+			continue
+		}
+		if r.SealedKeys[replica.NodeId], err = ca.Seal(node.SealKey); err != nil {
+			return err
+		}
+	}
+	for node := range r.SealedKeys {
+		holds := slices.ContainsFunc(replicas, func(r *metapb.Replica) bool { return r.NodeId == node })
+		if self := a.creds.self(); !holds && sys.Leader == self && base.NodeID(node) != self {
+			delete(r.SealedKeys, node)
+		}
+	}
+	return nil
+}
+
+// onHolder makes a repeatable call to the holders of the CA's key until one succeeds or refuses, starting with this node.
+func (a *Authority) onHolder(r *trustpb.TrustRecord, call func(trustpb.SignerClient) error) error {
+	if signing(r) == nil {
+		return errInsecure
+	}
+	holders := slices.Collect(maps.Keys(r.SealedKeys))
+	if i := slices.Index(holders, uint64(a.creds.self())); i > 0 {
+		holders[0], holders[i] = holders[i], holders[0]
+	}
+	var errs []error
+	for _, node := range holders {
+		err := call(trustpb.NewSignerClient(a.cluster.Conn(base.NodeID(node))))
+		if code := status.Code(err); code == codes.OK || code == codes.InvalidArgument || code == codes.FailedPrecondition {
+			return err
+		}
+		errs = append(errs, fmt.Errorf("%s: %s", base.NodeID(node), describe(err)))
+	}
+	return &base.Refused{For: base.RefusedState, Reason: fmt.Sprintf("no holder of the CA's key can sign %v", errs),
+		Instead: "try again; if all of them are lost, run cairn ca rotate --now"}
+}
+
+// sign has a holder of the CA's key sign a certificate.
+func (a *Authority) sign(ctx context.Context, r *trustpb.TrustRecord, req *trustpb.SignRequest) (resp *trustpb.SignResponse, err error) {
+	err = a.onHolder(r, func(holder trustpb.SignerClient) error {
+		resp, err = holder.Sign(ctx, req)
+		return err
+	})
+	return resp, err
+}
+
+// Sign implements trustpb.SignerServer.
+func (a *Authority) Sign(ctx context.Context, req *trustpb.SignRequest) (*trustpb.SignResponse, error) {
+	key, err := x509.ParsePKIXPublicKey(req.PublicKey)
+	if err != nil {
+		return nil, status.Errorf(codes.InvalidArgument, "invalid public key: %v", err)
+	}
+	r, _, err := a.read(ctx)
+	if err != nil {
+		return nil, err
+	}
+	ca, err := a.unseal(r)
+	if err != nil {
+		return nil, err
+	}
+	ttl := time.Duration(req.TtlMicros) * time.Microsecond
+	template := pki.UserTemplate(req.User, a.now(), ttl)
+	if req.NodeId != 0 {
+		if err := a.checkNodeKey(ctx, base.NodeID(req.NodeId), req.PublicKey); err != nil {
+			return nil, err
+		}
+		template = pki.NodeTemplate(a.creds.cfg.Identity().ClusterId, base.NodeID(req.NodeId), req.Hosts, a.now(), ttl)
+	}
+	der, err := ca.Sign(template, key)
+	if err != nil {
+		return nil, status.Errorf(codes.InvalidArgument, "cannot sign the certificate: %v", err)
+	}
+	resp := &trustpb.SignResponse{Chain: [][]byte{der}, Authority: signing(r).Number}
+	for _, later := range slices.Backward(r.Authorities[1:]) {
+		resp.Chain = append(resp.Chain, later.CrossSigned)
+	}
+	return resp, nil
+}
+
+// checkNodeKey returns an error unless key is that of a member. This node needs no record, because a founder has none at first.
+func (a *Authority) checkNodeKey(ctx context.Context, node base.NodeID, key []byte) error {
+	if own, _ := a.creds.PublicKeys(); node == a.creds.self() && bytes.Equal(key, own) {
+		return nil
+	}
+	kv, err := sysrecords.Get(ctx, a.cluster, sysrecords.NodeKey(uint64(node)))
+	if err != nil {
+		return err
+	}
+	r := &metapb.NodeRecord{}
+	if err := sysrecords.Decode(kv, r); err != nil {
+		return err
+	}
+	if !bytes.Equal(r.PublicKey, key) || liveness.IsFinal(r.State) {
+		return status.Errorf(codes.FailedPrecondition, "%s is not a member with this key", node)
+	}
+	return nil
+}

@@ -1,0 +1,215 @@
+// Package configsync brings this node to its targets, and reports what it has in force. It hands configuration documents to their receivers, reads them back, runs
+// the checks of a rollout, and asks the process to restart. meta/rollout decides the targets, which arrive in the answers to heartbeats.
+//
+//	delivery.go   the loop; start here
+//	documents.go  applying a document, and watching it
+//	stored.go     what the node remembers across restarts
+//	inspect.go    the report
+//	handover.go   leaders that need a restart for their settings
+//	file.go       a receiver that keeps a file current
+package configsync
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"log/slog"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/config"
+	"github.com/cairndb/cairn/meta/rollout"
+	"github.com/cairndb/cairn/node/events"
+	"github.com/cairndb/cairn/node/sysrecords"
+	"github.com/cairndb/cairn/shard"
+)
+
+// Receiver takes the settings of a document. It may return errors.ErrUnsupported if it turns out to take none.
+type Receiver struct {
+	Document string
+	Group    string // selects an overlay; may be empty
+	shard.Configurable
+	// HandOver starts to hand over shards of the group, if possible to preferred nodes. It is nil for a receiver without shards.
+	HandOver func(ctx context.Context, group string, ids []shard.ID, preferred func(node uint64) bool)
+}
+
+// Process restarts the process that runs the node.
+type Process interface {
+	// Restart stops the node gracefully and starts it again, with the binary of the target if it names one. It returns before the node stops. After an error
+	// the node continues.
+	Restart(*metapb.RestartTarget) error
+	// Binaries returns the versions that Restart can start.
+	Binaries() []string
+	// LastFailure returns why the restart that led to this process failed, or nil.
+	LastFailure() *metapb.RestartFailure
+}
+
+// Host is the node that Delivery runs on.
+type Host interface {
+	// OwnRecord returns the node's record, which selects its overlays.
+	OwnRecord() *metapb.NodeRecord
+	// Problem returns why the node's copies of shards are not healthy, or "".
+	Problem() string
+	// SetClusterVersion stores the finalized version.
+	SetClusterVersion(base.Version) error
+}
+
+// Config configures Delivery.
+type Config struct {
+	Incarnation base.Incarnation
+	// StoreDir has the directories config (stable versions, for a start without `sys`), secrets and checks.
+	StoreDir  string
+	Receivers []Receiver
+	Process   Process // nil: the node cannot restart
+	Host      Host
+	Sys       sysrecords.Reader
+	Events    *events.Log
+	Logger    *slog.Logger
+}
+
+// Delivery is safe for concurrent use. It calls its receivers from one goroutine.
+type Delivery struct {
+	cfg    Config
+	wake   chan struct{} // capacity 1
+	ready  chan struct{}
+	ctx    context.Context
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
+
+	given    map[int]shard.Config       // what each receiver has accepted last; used only by run
+	counters map[int]shard.Verification // the last one of each receiver; used only by run
+	secrets  config.Secrets             // of all receivers at the last inspection; used only by run
+
+	mu             sync.Mutex
+	core           *rollout.Node
+	report         *metapb.NodeReport
+	restartFailure *metapb.RestartFailure
+	documents      map[string]*version // that the receivers have
+	changed        chan struct{}       // closed when documents changes
+}
+
+// New returns a Delivery. Start runs it.
+func New(cfg Config) *Delivery {
+	d := &Delivery{
+		cfg: cfg, wake: make(chan struct{}, 1), ready: make(chan struct{}), counters: map[int]shard.Verification{}, core: rollout.NewNode(cfg.Incarnation),
+		given: map[int]shard.Config{}, report: &metapb.NodeReport{}, documents: map[string]*version{}, changed: make(chan struct{}),
+	}
+	for _, r := range cfg.Receivers {
+		if f, ok := r.Configurable.(*File); ok {
+			f.state = d.path(r.Document, fmt.Sprintf("file-%x", sha256.Sum256([]byte(f.Path))))
+		}
+	}
+	if cfg.Process != nil {
+		d.restartFailure = cfg.Process.LastFailure()
+	}
+	d.ctx, d.cancel = context.WithCancel(context.Background())
+	return d
+}
+
+// Start starts the loop.
+func (d *Delivery) Start() { d.wg.Go(d.run) }
+
+// Stop stops it, and cancels the calls of receivers.
+func (d *Delivery) Stop() {
+	d.cancel()
+	d.wg.Wait()
+}
+
+// Ready returns a channel that is closed when the receivers have been given their settings for the first time. A database should not serve before.
+func (d *Delivery) Ready() <-chan struct{} { return d.ready }
+
+// OnTargets implements membership.Reporter.
+func (d *Delivery) OnTargets(t *metapb.Targets, age time.Duration) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	previous := d.core.Targets()
+	if restart := d.core.Accept(t, age); restart != nil && d.cfg.Process != nil {
+		d.wg.Go(func() { d.restart(restart) })
+	}
+	if t = d.core.Targets(); t.GetRevision() != previous.GetRevision() || len(t.GetRollouts()) > 0 || d.core.Behind() {
+		select {
+		case d.wake <- struct{}{}:
+		default:
+		}
+	}
+}
+
+func (d *Delivery) restart(t *metapb.RestartTarget) {
+	d.record("restarting for operation %d", t.OpId)
+	if err := d.cfg.Process.Restart(t); err != nil {
+		d.record("cannot restart: %v", err)
+		d.update(func() {
+			d.core.OnRestartFailed()
+			d.restartFailure = &metapb.RestartFailure{OpId: t.OpId, Binary: t.Binary, Reason: clip("cannot restart: " + err.Error())}
+		})
+	}
+}
+
+// Targets returns the latest targets, or nil. They must not be modified.
+func (d *Delivery) Targets() *metapb.Targets {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.core.Targets()
+}
+
+// Report implements membership.Reporter.
+func (d *Delivery) Report() *metapb.NodeReport {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	r := proto.CloneOf(d.report)
+	r.Restarting, r.CanRestart, r.RestartFailure = d.core.Restarting(), d.cfg.Process != nil, d.restartFailure
+	return r
+}
+
+// run acts on the targets whenever they change, and then inspects the node.
+func (d *Delivery) run() {
+	select {
+	case <-d.wake:
+	case <-time.After(startPatience):
+	case <-d.ctx.Done():
+		return
+	}
+	tick := time.NewTicker(inspectInterval)
+	defer tick.Stop()
+	for ready := sync.OnceFunc(func() { close(d.ready) }); ; {
+		t := d.Targets()
+		if t == nil {
+			t = d.storedTargets()
+		} else {
+			d.forgetDeleted(t)
+			if err := d.cfg.Host.SetClusterVersion(base.ClusterVersion(t.ClusterVersion)); err != nil {
+				d.cfg.Logger.Warn("cannot store the cluster version", "error", err)
+			}
+		}
+		for _, target := range t.Documents {
+			d.apply(target)
+		}
+		ready()
+		report := d.inspect(t)
+		d.update(func() { d.report = report })
+		select {
+		case <-d.wake:
+		case <-tick.C:
+			d.update(d.core.Retry)
+		case <-d.ctx.Done():
+			return
+		}
+	}
+}
+
+func (d *Delivery) update(f func()) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	f()
+}
+
+func (d *Delivery) record(format string, args ...any) {
+	message := fmt.Sprintf(format, args...)
+	d.cfg.Logger.Info("rollout target", "what", message)
+	d.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_ROLLOUT, Message: message})
+}

@@ -1,0 +1,187 @@
+package configsync
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/config"
+	"github.com/cairndb/cairn/node/sysrecords"
+	"github.com/cairndb/cairn/shard"
+)
+
+// version is a version of a document with the features that are switched on. Its exported fields are stored.
+type version struct {
+	Number   uint64
+	Text     string
+	Features []string
+
+	parsed *config.Document
+	stored bool
+}
+
+// noVersion returns the version of a document that was never rolled out.
+func noVersion() *version { return &version{parsed: &config.Document{}} }
+
+// current returns the version of a document that the receivers have.
+func (d *Delivery) current(name string) *version {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if v := d.documents[name]; v != nil {
+		return v
+	}
+	return noVersion()
+}
+
+// apply gives a target to all receivers of its document. If one of them refuses it, all return to the one that they had.
+func (d *Delivery) apply(t *metapb.DocumentTarget) {
+	var needed bool
+	var before *metapb.DocumentStatus
+	if d.update(func() { needed, before = d.core.Needs(t), d.core.Status(t) }); !needed && !d.mustUndo(t, before) {
+		d.store(t)
+		return
+	}
+	v, err := d.fetch(t)
+	fetched := err == nil
+	if fetched {
+		err = d.configure(t.Name, v, t.OpId != 0)
+	}
+	if err == nil {
+		d.update(func() {
+			d.core.OnApplied(t)
+			d.documents[t.Name] = v
+			close(d.changed)
+			d.changed = make(chan struct{})
+		})
+		d.record("applied %s v%d", t.Name, t.Version)
+		d.store(t)
+		return
+	}
+	refused, reason := !errors.Is(err, shard.ErrBusy), clip(err.Error())
+	previous, running := d.fallback(t.Name), d.current(t.Name).Number > 0
+	// After a start, the copies lead even if the target fails, so the receivers get the stored version. Not if one is only busy: the others have the target.
+	useStored := !running && previous.Number > 0 && previous.Number != t.Version && (refused || !fetched) && d.ctx.Err() == nil
+	if useStored || refused && (t.OpId != 0 || running) {
+		if err := d.configure(t.Name, previous, false); err != nil {
+			reason += "; returning to the previous version failed too: " + clip(err.Error())
+		}
+	}
+	d.update(func() { d.core.OnFailed(t, reason, refused) })
+	if refused && reason != before.Pending && d.ctx.Err() == nil {
+		d.record("refused %s v%d: %s", t.Name, t.Version, reason)
+	}
+}
+
+// mustUndo reports whether the first version of a document was delivered before this start, and has been rolled back since.
+func (d *Delivery) mustUndo(t *metapb.DocumentTarget, status *metapb.DocumentStatus) bool {
+	return t.Version == 0 && status.Refusal == "" && exists(d.path(t.Name, deliveredFile))
+}
+
+// fallback returns the last version that all receivers took, possibly before this start.
+func (d *Delivery) fallback(name string) *version {
+	if stored := d.load(name); stored != nil && d.current(name).Number == 0 {
+		return stored
+	}
+	return d.current(name)
+}
+
+// fetch returns the version of a target, from `sys` unless the node has it.
+func (d *Delivery) fetch(t *metapb.DocumentTarget) (v *version, err error) {
+	for _, known := range []*version{d.current(t.Name), d.load(t.Name)} {
+		if known != nil && known.Number == t.Version {
+			return &version{Number: t.Version, Text: known.Text, Features: t.Features, parsed: known.parsed}, nil
+		}
+	}
+	ctx, cancel := context.WithTimeout(d.ctx, base.RequestTimeout)
+	defer cancel()
+	record, err := sysrecords.DocumentVersion(ctx, d.cfg.Sys, t.Name, t.Version)
+	if err != nil {
+		return nil, busy{fmt.Errorf("cannot read it: %w", err)}
+	}
+	v = &version{Number: t.Version, Text: record.Text, Features: t.Features}
+	v.parsed, err = config.Parse(v.Text)
+	return v, err
+}
+
+// busy is an error after which the node tries again.
+type busy struct{ error }
+
+func (busy) Is(target error) bool { return target == shard.ErrBusy }
+
+// configure calls the receivers of a document. Outside a trial it skips those whose settings stay the same, because many nodes may get such a version at once. A
+// refusal takes precedence over a receiver that is busy.
+func (d *Delivery) configure(name string, v *version, trial bool) (result error) {
+	if v.Number > 0 && !exists(d.path(name, deliveredFile)) {
+		if err := writeState(d.path(name, deliveredFile), nil); err != nil {
+			return busy{err}
+		}
+	}
+	for i, r := range d.cfg.Receivers {
+		if r.Document != name {
+			continue
+		}
+		c, secrets, err := d.resolve(v, r)
+		last := d.given[i]
+		if err == nil && (trial || c.Version == 0 || !bytes.Equal(c.Settings, last.Settings) || !slices.Equal(c.Features, last.Features)) {
+			ctx, cancel := context.WithTimeout(d.ctx, configureTimeout)
+			err = r.Configure(ctx, c)
+			cancel()
+		}
+		if delete(d.given, i); err == nil && c.Version > 0 {
+			d.given[i] = c
+		}
+		switch {
+		case err == nil || errors.Is(err, errors.ErrUnsupported):
+		case errors.Is(err, shard.ErrBusy) || d.ctx.Err() != nil:
+			result = busy{errors.New(secrets.Hide(err.Error()))}
+		default:
+			return errors.New(secrets.Hide(err.Error()))
+		}
+	}
+	if v.Number == 0 && result == nil {
+		_ = os.Remove(d.path(name, deliveredFile)) // otherwise it is undone once more
+	}
+	return result
+}
+
+// resolve returns the configuration of a receiver, and the secrets in it.
+func (d *Delivery) resolve(v *version, r Receiver) (shard.Config, config.Secrets, error) {
+	settings, secrets, err := v.parsed.Resolve(d.cfg.Host.OwnRecord(), r.Group).WithSecrets(func(name string) (string, error) {
+		value, err := os.ReadFile(filepath.Join(d.cfg.StoreDir, "secrets", name))
+		if err != nil {
+			return "", fmt.Errorf("cannot read the secret %s: %w", name, err)
+		}
+		return strings.TrimRight(string(value), "\r\n"), nil
+	})
+	return shard.Config{Version: v.Number, Settings: settings, Features: v.Features}, secrets, err
+}
+
+// Watch calls send with the settings that this node has for a document, and again after each change, until send fails or ctx ends. Secrets are not resolved.
+func (d *Delivery) Watch(ctx context.Context, name, group string, send func(*clusterpb.WatchConfigResponse) error) error {
+	var sent *version
+	for changed := d.ready; ; {
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-d.ctx.Done():
+			return base.ErrStopped
+		}
+		d.update(func() { changed = d.changed }) // before reading, so as not to miss a change
+		if v := d.current(name); sent == nil || v.Number != sent.Number || !slices.Equal(v.Features, sent.Features) {
+			settings := v.parsed.Resolve(d.cfg.Host.OwnRecord(), group)
+			if err := send(&clusterpb.WatchConfigResponse{Version: v.Number, Settings: settings.JSON(), Features: v.Features}); err != nil {
+				return err
+			}
+			sent = v
+		}
+	}
+}

@@ -1,0 +1,37 @@
+package configsync
+
+import (
+	"context"
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/node/sysrecords"
+	"github.com/cairndb/cairn/shard"
+)
+
+// handOver hands over shards whose leaders need a restart for a version, if a rollout waits for that. It prefers successors that have the version, because any
+// other would have to hand over again.
+func (d *Delivery) handOver(r Receiver, t *metapb.Targets, version uint64, ids []shard.ID) {
+	if r.HandOver == nil || len(t.Rollouts) == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(d.ctx, inspectTimeout)
+	defer cancel()
+	ops, _ := sysrecords.Operations(ctx, d.cfg.Sys) // the next inspection tries again
+	for _, op := range ops {
+		if waitsFor(op, d.cfg.Host.OwnRecord().NodeId, r.Document, version) {
+			r.HandOver(ctx, r.Group, ids, func(node uint64) bool { return slices.Contains(op.Rollout.Passed, node) != op.Rollout.Reverting })
+		}
+	}
+}
+
+// waitsFor reports whether an operation has reserved a node, and waits until that has a version of a document in force.
+func waitsFor(op *metapb.Operation, node uint64, document string, version uint64) bool {
+	r := op.GetRollout()
+	target := r.GetTo()
+	if r.GetReverting() {
+		target = r.From
+	}
+	return op.State == metapb.OperationState_OPERATION_STATE_RUNNING && r.GetPhase() == metapb.RolloutPhase_ROLLOUT_PHASE_APPLYING &&
+		r.Document == document && target == version && slices.Contains(op.Nodes, node)
+}

@@ -1,0 +1,185 @@
+package configsync
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+	"unicode"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/meta/rollout"
+	"github.com/cairndb/cairn/shard"
+)
+
+// inspect returns what the node has in force, after it has acted on the targets.
+func (d *Delivery) inspect(t *metapb.Targets) *metapb.NodeReport {
+	report := &metapb.NodeReport{Revision: t.Revision, Checks: make([]*metapb.CheckResult, len(t.Checks))}
+	var checks sync.WaitGroup
+	d.secrets = nil
+	for i, check := range t.Checks {
+		checks.Go(func() { report.Checks[i] = d.check(check) })
+	}
+	statuses := map[string]*metapb.DocumentStatus{}
+	for _, target := range t.Documents {
+		d.update(func() { statuses[target.Name] = d.core.Status(target) })
+		report.Documents = append(report.Documents, statuses[target.Name])
+	}
+	if len(t.Rollouts) > 0 {
+		report.Problem = d.cfg.Host.Problem()
+	}
+	if d.cfg.Process != nil {
+		report.Binaries = clipAll(d.cfg.Process.Binaries(), 4*maxItems)
+	}
+	for i, r := range d.cfg.Receivers {
+		if status := statuses[r.Document]; status != nil || len(t.Rollouts) > 0 {
+			d.verify(i, t, cmp.Or(status, &metapb.DocumentStatus{}), report)
+		}
+	}
+	checks.Wait()
+	report.Problem = clip(d.secrets.Hide(report.Problem))
+	for _, c := range report.Checks {
+		c.Failure = clip(d.secrets.Hide(c.Failure))
+	}
+	return report
+}
+
+// verify adds what a receiver reads back to the status of its document, and to the report.
+func (d *Delivery) verify(i int, t *metapb.Targets, status *metapb.DocumentStatus, report *metapb.NodeReport) {
+	r := d.cfg.Receivers[i]
+	v := d.current(r.Document)
+	c, secrets, err := d.resolve(v, r)
+	d.secrets = append(d.secrets, secrets...)
+	var got shard.Verification
+	if err == nil {
+		ctx, cancel := context.WithTimeout(d.ctx, inspectTimeout)
+		got, err = r.Verify(ctx, c)
+		cancel()
+	}
+	if errors.Is(err, errors.ErrUnsupported) {
+		return
+	}
+	if err != nil {
+		status.Subscribed, status.Features = true, nil
+		status.Pending = cmp.Or(status.Pending, clip("cannot read the settings back: "+secrets.Hide(err.Error())))
+		return
+	}
+	if _, file := r.Configurable.(*File); file {
+		status.HasFile = true
+	} else if status.Subscribed {
+		status.Features = slices.DeleteFunc(status.Features, func(f string) bool { return !slices.Contains(got.Features, f) })
+	} else {
+		status.Subscribed, status.Features = true, clipAll(got.Features, 4*maxItems)
+	}
+	settings := v.parsed.Resolve(d.cfg.Host.OwnRecord(), r.Group)
+	for _, key := range slices.Sorted(maps.Keys(got.Differences)) {
+		value := secrets.Hide(got.Differences[key])
+		if settings.HasSecret(key) {
+			value = "(secret)"
+		}
+		if v.Number > 0 { // otherwise Cairn does not manage the settings
+			status.Differences = append(status.Differences, key+"="+value)
+		}
+	}
+	status.Differences = clipAll(status.Differences, maxItems)
+	for _, target := range t.Documents {
+		if target.Name == r.Document && target.Version == v.Number && target.OpId != 0 { // only a version that is being tried out can be the cause
+			status.Refusal = cmp.Or(status.Refusal, clip(secrets.Hide(got.Refusal)))
+		}
+	}
+	if len(got.HandOver) > 0 {
+		d.handOver(r, t, v.Number, got.HandOver)
+	}
+	report.Problem = cmp.Or(report.Problem, got.Problem)
+	if last, ok := d.counters[i]; ok && got.Requests > last.Requests && got.Errors >= last.Errors {
+		report.ErrorRate = max(report.ErrorRate, min(1, float64(got.Errors-last.Errors)/float64(got.Requests-last.Requests)))
+	}
+	d.counters[i] = got
+}
+
+// check runs a check of the operator. A program has answered if it exits, and a URL if it returns any status.
+func (d *Delivery) check(check string) *metapb.CheckResult {
+	ctx, cancel := context.WithTimeout(d.ctx, inspectTimeout)
+	defer cancel()
+	run := runProgram
+	if rollout.IsURL(check) {
+		run = getURL
+	}
+	failure, err := run(ctx, filepath.Join(d.cfg.StoreDir, "checks"), check)
+	if ctx.Err() != nil {
+		err = fmt.Errorf("timed out after %s", inspectTimeout)
+	}
+	if err != nil {
+		failure = err.Error()
+	}
+	return &metapb.CheckResult{Check: check, Answered: err == nil, Failure: failure}
+}
+
+// runProgram runs only programs that are installed on the node: starting a rollout must not give anybody a shell.
+func runProgram(ctx context.Context, dir, name string) (failure string, err error) {
+	out, err := output(exec.CommandContext(ctx, filepath.Join(dir, filepath.Base(name))))
+	if exit := (*exec.ExitError)(nil); errors.As(err, &exit) {
+		return strings.TrimSuffix(fmt.Sprintf("%v: %s", exit, out), ": "), nil
+	}
+	return "", err
+}
+
+// getURL reports only the status, so that a check cannot be used to read pages that only the node can reach.
+func getURL(ctx context.Context, _, url string) (failure string, err error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return "", err
+	}
+	// A shared transport would finish the dial of a canceled check, and keep that connection after the node's stop.
+	client := &http.Client{Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}}
+	defer client.CloseIdleConnections()
+	resp, err := client.Do(req)
+	if err != nil {
+		return "", errors.Unwrap(err) // without the URL
+	}
+	defer resp.Body.Close()
+	if resp.StatusCode/100 != 2 {
+		return resp.Status, nil
+	}
+	return "", nil
+}
+
+// output runs a command, and returns the start of what it printed.
+func output(cmd *exec.Cmd) (string, error) {
+	r, w := io.Pipe()
+	cmd.Stdout, cmd.Stderr, cmd.WaitDelay = w, w, time.Second
+	printed := make(chan []byte)
+	go func() {
+		start, _ := io.ReadAll(io.LimitReader(r, 64<<10)) // a pipe in memory does not fail
+		_, _ = io.Copy(io.Discard, r)
+		printed <- start
+	}()
+	err := cmd.Run()
+	_ = w.Close()
+	if errors.Is(err, exec.ErrWaitDelay) { // it succeeded, and left a daemon with its output open
+		err = nil
+	}
+	return strings.TrimSpace(string(<-printed)), err
+}
+
+// clip returns at most maxText bytes of valid UTF-8 on one line. It drops control characters, because commands print the text on a terminal.
+func clip(s string) string {
+	separates := func(r rune) bool { return unicode.IsSpace(r) || unicode.IsControl(r) }
+	return strings.Join(strings.FieldsFunc(strings.ToValidUTF8(s[:min(len(s), maxText)], "?"), separates), " ")
+}
+
+func clipAll(all []string, limit int) (out []string) {
+	for _, s := range all[:min(len(all), limit)] {
+		out = append(out, clip(s))
+	}
+	return out
+}

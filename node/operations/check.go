@@ -1,0 +1,310 @@
+package operations
+
+import (
+	"context"
+	"fmt"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/cairndb/cairn/allocator"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/meta/scheduler"
+)
+
+// Requests that could not complete are rejected before they start, with the reason and an alternative. The error is a *base.Refused.
+
+func refuse(reason, instead string) error {
+	return &base.Refused{For: base.RefusedState, Reason: reason, Instead: instead}
+}
+
+// check returns an error if an operation could not complete.
+func (c *cluster) check(op *metapb.Operation) error {
+	switch op.Kind {
+	case metapb.OperationKind_OPERATION_KIND_DRAIN:
+		return c.checkDrain(op)
+	case metapb.OperationKind_OPERATION_KIND_DECOMMISSION:
+		return c.refuseFindings("cannot decommission "+operation.FormatNodes(op.Nodes), allocator.CanDecommission(c.snapshot(), ids(op.Nodes)))
+	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
+		return c.checkRelocate(op)
+	case metapb.OperationKind_OPERATION_KIND_HOLD:
+		return refuse("a hold is not started this way", "call SafeToStop")
+	}
+	return nil
+}
+
+func ids(nodes []uint64) []base.NodeID {
+	out := make([]base.NodeID, len(nodes))
+	for i, n := range nodes {
+		out[i] = base.NodeID(n)
+	}
+	return out
+}
+
+// refuseFindings returns one error for all findings, or nil if there are none. The next step is that of the first finding, or, if there are too few nodes, the
+// commands that lower the number of replicas accordingly.
+func (c *cluster) refuseFindings(what string, findings []allocator.Finding) error {
+	if len(findings) == 0 {
+		return nil
+	}
+	var reasons, commands []string
+	for _, f := range findings {
+		f.What = c.keyspacesIn(f.What)
+		reasons = append(reasons, formatFinding(f))
+		if f.MaxReplicas > 0 {
+			commands = append(commands, c.lowerReplicas(f.Keyspace, f.MaxReplicas))
+		}
+	}
+	next := findings[0].Next
+	if slices.Sort(commands); len(commands) > 0 {
+		next = "add nodes, or lower the number of replicas first: " + strings.Join(slices.Compact(commands), " && ")
+	}
+	return refuse(what+": "+strings.Join(reasons, "; "), next)
+}
+
+// lowerReplicas returns the command that sets a keyspace's number of replicas. Cairn's own keyspaces, and those with their own number, do not follow the
+// cluster's policy.
+func (c *cluster) lowerReplicas(ks base.KeyspaceID, replicas int) string {
+	if ks >= base.KeyspaceDefault && policy.Of(c.stored, ks).GetPlacement().GetReplicas() == 0 {
+		return fmt.Sprintf("cairn policy set replicas=%d", replicas)
+	}
+	return fmt.Sprintf("cairn policy set --keyspace %s replicas=%d", c.name(ks), replicas)
+}
+
+var keyspaceIDs = regexp.MustCompile(`\bks([0-9]+)([sm]?)\b`)
+
+// keyspacesIn replaces keyspace ids in the allocator's texts by names.
+func (c *cluster) keyspacesIn(text string) string {
+	return keyspaceIDs.ReplaceAllStringFunc(text, func(s string) string {
+		m := keyspaceIDs.FindStringSubmatch(s)
+		number, err := strconv.ParseUint(m[1], 10, 64)
+		if err != nil {
+			return s
+		}
+		id := base.KeyspaceID(number)
+		switch m[2] {
+		case "s":
+			id = id.AsSingle()
+		case "m":
+			id = id.AsManaged()
+		}
+		return c.name(id)
+	})
+}
+
+// formatFinding formats a finding: r104 and 3 others: …
+func formatFinding(f allocator.Finding) string {
+	switch {
+	case f.Range == 0:
+		return f.What
+	case f.Count > 1:
+		return fmt.Sprintf("%s and %d others: %s", f.Range, f.Count-1, f.What)
+	}
+	return fmt.Sprintf("%s: %s", f.Range, f.What)
+}
+
+// checkDrain requires that each range keeps a voter that can lead it.
+func (c *cluster) checkDrain(op *metapb.Operation) error {
+	for i := range c.ranges {
+		r := &c.ranges[i]
+		here, elsewhere := false, false
+		for _, p := range r.Replicas {
+			switch {
+			case p.Role != metapb.ReplicaRole_REPLICA_ROLE_VOTER && p.Role != metapb.ReplicaRole_REPLICA_ROLE_INCOMING:
+			case slices.Contains(op.Nodes, p.NodeId):
+				here = true
+			case c.mayLead(p.NodeId) && !r.isUnfitSuccessor(p.NodeId, op.Nodes):
+				elsewhere = true
+			}
+		}
+		if here && !elsewhere && len(r.unfit) > 0 {
+			return refuse(fmt.Sprintf("no other copy of %s/%d could take over",
+				r.Shard.GetGroup(), desc.ShardNumber(r.RangeDescriptor)),
+				"correct the problems that cairn status names")
+		}
+		if here && !elsewhere {
+			return refuse(fmt.Sprintf("%s of %s would have no leader, because no other voter is on a node that may lead", base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId))),
+				"drain fewer nodes at once, restart the others, or add a node first")
+		}
+	}
+	return nil
+}
+
+// isUnfitSuccessor reports whether the range's leader is among the drained nodes, and a node could not take over.
+func (r *rangeState) isUnfitSuccessor(node uint64, drained []uint64) bool {
+	return slices.Contains(drained, r.leader) && slices.Contains(r.unfit, base.NodeID(node))
+}
+
+// mayLead reports whether a node can take leadership.
+func (c *cluster) mayLead(id uint64) bool {
+	_, silent := c.unreachable[id]
+	i := slices.IndexFunc(c.nodes, func(r *metapb.NodeRecord) bool { return r.NodeId == id })
+	return !silent && i >= 0 && !c.nodes[i].Draining && (c.nodes[i].State == metapb.NodeState_NODE_STATE_ACTIVE || c.nodes[i].State == metapb.NodeState_NODE_STATE_LEAVING)
+}
+
+// checkRelocate requires that the range has a quorum, and that the nodes of its new voters respond.
+func (c *cluster) checkRelocate(op *metapb.Operation) error {
+	for _, id := range op.Voters {
+		if why, silent := c.unreachable[id]; silent {
+			return refuse(fmt.Sprintf("%s does not respond: %s", base.NodeID(id), why), "start the node, or choose another one")
+		}
+	}
+	for i := range c.ranges {
+		r := &c.ranges[i]
+		if r.RangeId != op.RangeId {
+			continue
+		}
+		if r.lacksQuorum() {
+			return refuse(fmt.Sprintf("cannot change the replicas of %s: it has no quorum of live, up-to-date voters", base.RangeID(r.RangeId)), "restart its nodes first")
+		}
+		return checkShardTargets(r.RangeDescriptor, c.nodes, op.Voters...)
+	}
+	return nil
+}
+
+// lacksQuorum reports whether the range lacks a majority of reachable, caught-up voters, not counting those on the given nodes.
+func (r *rangeState) lacksQuorum(without ...base.NodeID) bool {
+	return !desc.HasQuorum(r.RangeDescriptor, func(n base.NodeID) bool { return !slices.Contains(r.behind, n) && !slices.Contains(without, n) })
+}
+
+// mayRemove requires that the node is dead, unless force is set, and that each of its ranges has a quorum without it.
+func (c *cluster) mayRemove(n *metapb.NodeRecord, force bool) error {
+	name := base.NodeID(n.NodeId)
+	h := c.health[n.NodeId]
+	_, silent := c.unreachable[n.NodeId]
+	heard := time.Duration(h.GetHeardMicros()) * time.Microsecond
+	if alive := !silent || h != nil && h.HeardMicros >= 0 && heard < liveness.HeartbeatWindow; alive && !force {
+		return refuse(fmt.Sprintf("%s is alive and cannot be removed", name), fmt.Sprintf("decommission it with cairn node decommission %s, or stop it and remove it when it is suspect", name))
+	}
+	for i := range c.ranges {
+		r := &c.ranges[i]
+		holds := slices.ContainsFunc(r.Replicas, func(p *metapb.Replica) bool { return p.NodeId == n.NodeId })
+		if holds && r.lacksQuorum() {
+			return refuse(fmt.Sprintf("%s of %s has lost its quorum, and may need %s to recover it", base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId)), name),
+				fmt.Sprintf("restart %s with its store, or restart the range's other nodes first", name))
+		}
+		if holds && r.lacksQuorum(name) {
+			return refuse(fmt.Sprintf("%s of %s would have no quorum without %s", base.RangeID(r.RangeId), c.name(base.KeyspaceID(r.KeyspaceId)), name),
+				fmt.Sprintf("restart the range's other nodes first, or run cairn node decommission %s", name))
+		}
+	}
+	return nil
+}
+
+// checkPolicy rejects required and forbidden constraints that the present nodes cannot satisfy. Preferences that they cannot satisfy are warnings.
+func (c *cluster) checkPolicy(scope policyScope, p *metapb.PolicyRecord) (warnings []string, err error) {
+	full := c.policyWith(p)
+	want := full.Default
+	if own, ok := full.Keyspaces[scope.keyspace]; ok {
+		want = own
+	}
+	if own, ok := full.Ranges[scope.rangeID]; ok {
+		want = own
+	}
+	for _, shard := range p.Shards { // a shard's constraints may count more replicas than the group is to have
+		own := full.Ranges[base.RangeID(shard.RangeId)]
+		if err := own.Validate(); err != nil {
+			return nil, refuse(fmt.Sprintf("shard %s/%d: %v", p.ShardGroup, shard.Shard, err), fmt.Sprintf("change it with cairn policy set --shard %s/%d", p.ShardGroup, shard.Shard))
+		}
+	}
+	if p.ShardGroup != "" {
+		if err := c.checkAgents(p.ShardGroup, want.Replicas); err != nil {
+			return nil, err
+		}
+	}
+	s := c.snapshot()
+	firm := want
+	firm.Leaders = nil
+	firm.Constraints = slices.DeleteFunc(slices.Clone(want.Constraints), func(k allocator.Constraint) bool { return k.Kind == allocator.Preferred })
+	free := firm
+	free.Constraints = nil
+	fewNodes := allocator.CheckPlacement(s, free) // every cluster starts with too few nodes: no reason to reject the policy
+	wrong := slices.DeleteFunc(allocator.CheckPlacement(s, firm), func(w string) bool { return slices.Contains(fewNodes, w) })
+	if len(wrong) > 0 {
+		return nil, refuse("the nodes of the cluster cannot satisfy the policy: "+strings.Join(wrong, "; "), "the nodes have "+c.localities()+"; add nodes first, require fewer replicas, or use a preference (~)")
+	}
+	return allocator.CheckPlacement(s, want), nil
+}
+
+// policyWith returns the effective policy if p replaced the stored record of its keyspace.
+func (c *cluster) policyWith(p *metapb.PolicyRecord) allocator.Policy {
+	others := slices.DeleteFunc(slices.Clone(c.stored), func(o *metapb.PolicyRecord) bool { return o.KeyspaceId == p.KeyspaceId })
+	return scheduler.Policies(append(others, p))
+}
+
+// localities lists the localities and attributes of the nodes, with the number of nodes for each.
+func (c *cluster) localities() string {
+	counts := map[string]int{}
+	var order []string
+	add := func(what string) {
+		if counts[what]++; counts[what] == 1 {
+			order = append(order, what)
+		}
+	}
+	for _, n := range c.nodes {
+		if liveness.IsFinal(n.State) {
+			continue
+		}
+		for _, t := range n.Locality {
+			add(t.Key + "=" + t.Value)
+		}
+		for _, a := range n.Attributes {
+			add(a)
+		}
+	}
+	if len(order) == 0 {
+		return "neither localities nor attributes"
+	}
+	slices.Sort(order)
+	parts := make([]string, len(order))
+	for i, what := range order {
+		parts[i] = fmt.Sprintf("%s (%s)", what, plural(counts[what], "node", "nodes"))
+	}
+	return strings.Join(parts, ", ")
+}
+
+// MayTransfer returns the range if node to can lead it.
+func (m *Manager) MayTransfer(ctx context.Context, id base.RangeID, to base.NodeID) (*metapb.RangeDescriptor, error) {
+	d, err := m.FindRange(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	if d == nil {
+		return nil, noRange(id)
+	}
+	r, err := m.read(ctx)
+	if err != nil {
+		return nil, err
+	}
+	node, err := r.node(uint64(to))
+	if err != nil {
+		return nil, err
+	}
+	var voters []uint64
+	for _, p := range d.Replicas {
+		if p.Role == metapb.ReplicaRole_REPLICA_ROLE_VOTER {
+			voters = append(voters, p.NodeId)
+		}
+	}
+	noun := "range"
+	if d.Shard != nil {
+		noun = "shard"
+	}
+	switch {
+	case !slices.Contains(voters, uint64(to)):
+		return nil, refuse(fmt.Sprintf("%s has no voter of %s", to, id), fmt.Sprintf("choose one of %s, or move the %s there first (cairn %[2]s move)", operation.FormatNodes(voters), noun))
+	case node.Draining:
+		return nil, refuse(fmt.Sprintf("%s is draining and must not lead ranges", to), fmt.Sprintf("run cairn node uncordon %s, or choose another node", to))
+	}
+	if m.leaderships(ctx, []uint64{uint64(to)}, false)[uint64(to)].Silent != "" {
+		return nil, refuse(fmt.Sprintf("%s does not respond", to), "check it with cairn status, or choose another node")
+	}
+	return d, checkShardTargets(d, r.nodes, uint64(to))
+}

@@ -1,0 +1,152 @@
+package operations
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/api/nodepb"
+	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/sysrecords"
+	"github.com/cairndb/cairn/raftgroup"
+)
+
+// Cluster is the cluster as a Manager sees it. It returns the errors of internal/base.
+type Cluster interface {
+	sysrecords.KV
+	// Descriptor returns the range that holds key, from a replica that has applied all committed entries.
+	Descriptor(ctx context.Context, ks base.KeyspaceID, key []byte) (*metapb.RangeDescriptor, error)
+	// NodeStatus requests the status of a node.
+	NodeStatus(ctx context.Context, node base.NodeID, ranges bool) (*clusterpb.NodeStatusResponse, error)
+	// Report requests the sizes of the ranges that a node leads.
+	Report(ctx context.Context, node base.NodeID, req *rangepb.ReportRequest) (*rangepb.ReportResponse, error)
+	// Explain asks the scheduler of a range for its decision, and returns it with the scheduler's node.
+	Explain(ctx context.Context, d *metapb.RangeDescriptor, from base.NodeID) (*metapb.Explanation, base.NodeID, error)
+	// Health returns the known health of the nodes. Some may be missing.
+	Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration)
+	// WantAllHealth makes Health include the nodes without a problem, and waits at most for the given time.
+	WantAllHealth(wait time.Duration)
+}
+
+// Members knows the other nodes. membership.Members implements it.
+type Members interface {
+	NodeStatus(ctx context.Context, node base.NodeID, ranges bool) (*clusterpb.NodeStatusResponse, error)
+	Health() (nodes []*metapb.NodeHealth, by base.NodeID, age time.Duration)
+	// WantAllHealth makes Health include the nodes without a problem, and waits at most for the given time.
+	WantAllHealth(wait time.Duration)
+}
+
+// NewCluster returns the cluster that a router reaches.
+func NewCluster(rt *router.Router, m Members) Cluster { return remoteCluster{rt, m} }
+
+type remoteCluster struct {
+	*router.Router
+	Members
+}
+
+// Report implements Cluster.
+func (c remoteCluster) Report(ctx context.Context, node base.NodeID, req *rangepb.ReportRequest) (*rangepb.ReportResponse, error) {
+	return nodepb.NewRangesClient(c.Conn(node)).Report(ctx, req)
+}
+
+// Explain implements Cluster. The scheduler of a range runs on the leader of the index range that lists it, and that of root on root's own leader.
+func (c remoteCluster) Explain(ctx context.Context, d *metapb.RangeDescriptor, from base.NodeID) (out *metapb.Explanation, by base.NodeID, err error) {
+	index, key := base.KeyspaceRoot, []byte(nil)
+	if ks, ok := route.IndexKeyspace(base.KeyspaceID(d.KeyspaceId)); ok {
+		index, key = ks, route.DescriptorKey(d)
+	}
+	err = c.OnLeader(ctx, index, key, func(ctx context.Context, l router.Leader) error {
+		by = l.Node
+		resp, err := nodepb.NewSchedulerClient(l.Conn).Explain(ctx, &nodepb.ExplainRequest{IndexRangeId: l.Range.RangeId, Descriptor_: d, FromNode: uint64(from)})
+		out = resp.GetExplanation()
+		return err
+	})
+	if err != nil {
+		return nil, 0, err
+	}
+	return out, by, nil
+}
+
+// Store is this node's store. store.Store implements it.
+type Store interface {
+	State(base.RangeID) (raftgroup.StateChange, bool)
+	Has(base.RangeID) bool
+	// Transfer starts a transfer, unless clients would have to wait for the target. force overrides that for a shard.
+	Transfer(ctx context.Context, id base.RangeID, to base.ReplicaID, force bool)
+	// Obstacle returns why a node's copy of a shard that this node leads must not take over now, or "".
+	Obstacle(id base.RangeID, to base.NodeID) string
+	// Lags reports whether such a copy is known not to have caught up.
+	Lags(ctx context.Context, id base.RangeID, to base.NodeID) bool
+	Now() base.Instant
+}
+
+// CheckSuccessor is the dry run of Transfer. It refuses a copy of a shard that could not take over, or stays behind.
+func (m *Manager) CheckSuccessor(ctx context.Context, id base.RangeID, to base.NodeID) error {
+	if err := m.checkObstacle(id, to); err != nil {
+		return err
+	}
+	for deadline := time.Now().Add(catchUpPatience); m.cfg.Store.Lags(ctx, id, to); {
+		if time.Now().After(deadline) {
+			return refuse(fmt.Sprintf("the copy on %s has not caught up", to),
+				"see the reason with cairn shard show "+id.String())
+		}
+		select {
+		case <-time.After(catchUpPoll):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+func (m *Manager) checkObstacle(id base.RangeID, to base.NodeID) error {
+	if why := m.cfg.Store.Obstacle(id, to); why != "" {
+		return refuse(fmt.Sprintf("%s cannot take over: %s", to, why),
+			"correct that, choose another node, or risk an outage with --force")
+	}
+	return nil
+}
+
+// Transfer transfers the leadership of a range that this node leads to another voter, and returns when that one leads. Raft may drop a transfer, so it repeats the
+// request until the target leads, a third node leads, or ctx ends.
+// Without force, it refuses a copy of a shard that could not take over.
+func (m *Manager) Transfer(ctx context.Context, id base.RangeID, to base.NodeID, force bool) error {
+	tick := time.NewTicker(transferPoll)
+	defer tick.Stop()
+	for {
+		st, ok := m.cfg.Store.State(id)
+		switch {
+		case ok && st.LeaderNode == to:
+			if st.Descriptor.GetShard() == nil || st.Descriptor.ShardLeader.GetNodeId() == uint64(to) { // a shard's copy takes over after its replica
+				return nil
+			}
+		case st.Descriptor.GetShard() != nil && st.LeaderNode != 0 && st.LeaderNode != m.cfg.Node:
+			return status.Errorf(codes.Aborted, "the leader of %s is now %s: see the reason with cairn shard show %[1]s, and try again", id, st.LeaderNode)
+		case !ok || st.LeaderNode != 0 && st.LeaderNode != m.cfg.Node:
+			return status.Errorf(codes.Aborted, "the leader of %s is now %s: try again", id, st.LeaderNode)
+		}
+		if i := slices.IndexFunc(st.Descriptor.GetReplicas(), func(r *metapb.Replica) bool { return base.NodeID(r.NodeId) == to }); i >= 0 && st.LeaderNode != to {
+			if err := m.checkObstacle(id, to); err != nil && !force {
+				return err
+			}
+			m.cfg.Store.Transfer(ctx, id, base.ReplicaID(st.Descriptor.Replicas[i].ReplicaId), force)
+		}
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			if st.Descriptor.GetShard() != nil {
+				return status.Errorf(codes.Unavailable, "hand-over to %s timed out for %s: see the reason with cairn shard show %[2]s", to, id)
+			}
+			return status.Errorf(codes.Unavailable, "transfer of leadership to %s timed out for %s: the node may be down, or its replica behind; check with cairn range why %[2]s", to, id)
+		}
+	}
+}

@@ -1,0 +1,30 @@
+package operations
+
+import "github.com/cairndb/cairn/api/metapb"
+
+// Counts counts operations. The node that leads `sys` counts the active ones, as of its latest pass. Ended ones are counted by the node that ended them.
+type Counts struct {
+	Running, Paused int
+	Done, Failed    uint64 // since the node's start
+}
+
+// Counts returns the current counts.
+func (m *Manager) Counts() Counts {
+	c := &m.counts
+	return Counts{Running: int(c.running.Load()), Paused: int(c.paused.Load()), Done: uint64(c.done.Load()), Failed: uint64(c.failed.Load())}
+}
+
+// countActive sets the counts of active operations.
+func (m *Manager) countActive(ops []*metapb.Operation) {
+	var running, paused int64
+	for _, op := range ops {
+		switch op.State {
+		case metapb.OperationState_OPERATION_STATE_RUNNING:
+			running++
+		case metapb.OperationState_OPERATION_STATE_PAUSED:
+			paused++
+		}
+	}
+	m.counts.running.Store(running)
+	m.counts.paused.Store(paused)
+}

@@ -1,0 +1,219 @@
+package operations
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/config"
+	"github.com/cairndb/cairn/meta/rollout"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// SetConfig stores a new version of a document, unless its latest version is the same.
+func (m *Manager) SetConfig(ctx context.Context, req *clusterpb.SetConfigRequest) (resp *clusterpb.SetConfigResponse, err error) {
+	if err := config.CheckName(req.Name); err != nil {
+		return nil, malformed(err)
+	}
+	if len(req.Author)+len(req.Comment) > maxCommentBytes {
+		return nil, malformed(fmt.Errorf("author and comment exceed %d bytes", maxCommentBytes))
+	}
+	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+		s := r.state()
+		doc := &metapb.Document{Name: req.Name}
+		proto.Merge(doc, s.Document(req.Name))
+		if err := s.Require(base.VersionRollouts); err != nil {
+			return false, err
+		}
+		if doc.Latest == 0 && len(s.Documents) >= config.MaxDocuments {
+			return false, refuse(fmt.Sprintf("the cluster has %d documents, which is the limit", len(s.Documents)), "delete one with cairn config rm")
+		}
+		latest, err := sysrecords.DocumentVersion(ctx, m.cfg.Cluster, doc.Name, doc.Latest)
+		if err != nil {
+			return false, err
+		}
+		isNew := doc.Latest == 0
+		if isNew {
+			if doc.Latest, err = m.lastDeleted(ctx, doc.Name); err != nil {
+				return false, err
+			}
+		}
+		v := &metapb.DocumentVersion{Version: doc.Latest + 1, Text: req.Text, Schema: latest.Schema, Author: req.Author, Comment: req.Comment, CreatedUnixMicros: m.cfg.UnixMicros()}
+		if req.Schema != nil {
+			v.Schema = *req.Schema
+		}
+		parsed, err := parse(doc.Name, v, s.Members())
+		if err != nil {
+			return false, err
+		}
+		resp = &clusterpb.SetConfigResponse{Document: doc, Unchanged: !isNew && v.Text == latest.Text && v.Schema == latest.Schema}
+		if unused := parsed.Unused(s.Members()); len(unused) > 0 {
+			resp.Warnings = append(resp.Warnings, "no node matches the overlays "+strings.Join(unused, ", "))
+		}
+		if resp.Unchanged {
+			return false, nil
+		}
+		doc.Latest++
+		r.unchanged(t)
+		t.PutMessage(sysrecords.DocumentKey(doc.Name), doc)
+		t.PutMessage(sysrecords.DocumentVersionKey(doc.Name, v.Version), v)
+		return !req.DryRun, m.pruneVersions(ctx, s, doc, t)
+	})
+	return resp, err
+}
+
+func (m *Manager) lastDeleted(ctx context.Context, name string) (uint64, error) {
+	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.DeletedDocumentCounter(name))
+	if err != nil {
+		return 0, err
+	}
+	return sysrecords.Counter(kv, 1)
+}
+
+// DeleteConfig deletes a document with all its versions. It needs force if nodes have one of them.
+func (m *Manager) DeleteConfig(ctx context.Context, name string, force bool) error {
+	if _, err := m.document(ctx, name); err != nil {
+		return err
+	}
+	return m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+		s := r.state()
+		doc := s.Document(name)
+		switch {
+		case doc == nil:
+			return false, nil
+		case slices.ContainsFunc(s.Rollouts(), func(op *metapb.Operation) bool { return op.Rollout.Document == name }):
+			return false, refuse(name+" is being rolled out", "wait for the rollout, or cancel it: see cairn op ls")
+		case doc.Stable != 0 && !force:
+			return false, refuse(fmt.Sprintf("nodes have %s v%d, and would lose these settings when they restart", name, doc.Stable), "add --force if nothing uses it any more")
+		}
+		r.unchanged(t)
+		t.Delete(sysrecords.DocumentKey(name))
+		t.PutCounter(sysrecords.DeletedDocumentCounter(name), doc.Latest)
+		versions, err := sysrecords.DocumentVersions(ctx, m.cfg.Cluster, name)
+		for _, v := range versions {
+			t.Delete(sysrecords.DocumentVersionKey(name, v))
+		}
+		return true, err
+	})
+}
+
+// parse parses a version, and checks it against its schema for the given nodes.
+func parse(name string, v *metapb.DocumentVersion, nodes []*metapb.NodeRecord) (*config.Document, error) {
+	d, err := config.Parse(v.Text)
+	if err == nil {
+		err = d.Validate(v.Schema, nodes)
+	}
+	if err != nil {
+		return nil, malformed(fmt.Errorf("%s: %w", name, err))
+	}
+	return d, nil
+}
+
+func malformed(err error) error {
+	return &base.Refused{For: base.RefusedMalformed, Reason: err.Error()}
+}
+
+// pruneVersions deletes old versions that no node can have or get.
+func (m *Manager) pruneVersions(ctx context.Context, s *rollout.State, doc *metapb.Document, t *sysrecords.Txn) error {
+	versions, err := sysrecords.DocumentVersions(ctx, m.cfg.Cluster, doc.Name)
+	for _, v := range versions {
+		rollsOut := func(op *metapb.Operation) bool { return op.Rollout.Document == doc.Name && op.Rollout.To == v }
+		if v+config.VersionsKept <= doc.Latest && v != doc.Stable && v != doc.Previous && !slices.ContainsFunc(s.Rollouts(), rollsOut) {
+			t.Delete(sysrecords.DocumentVersionKey(doc.Name, v))
+		}
+	}
+	return err
+}
+
+// GetConfig returns a document, and one of its versions.
+func (m *Manager) GetConfig(ctx context.Context, req *clusterpb.GetConfigRequest) (*clusterpb.GetConfigResponse, error) {
+	doc, err := m.document(ctx, req.Name)
+	if err != nil {
+		return nil, err
+	}
+	version := req.Version
+	if version == 0 {
+		version = doc.Latest
+	}
+	v, err := sysrecords.DocumentVersion(ctx, m.cfg.Cluster, doc.Name, version)
+	return &clusterpb.GetConfigResponse{Document: doc, Version: v}, err
+}
+
+// ListConfigs returns all documents, or one with its history.
+func (m *Manager) ListConfigs(ctx context.Context, req *clusterpb.ListConfigsRequest) (*clusterpb.ListConfigsResponse, error) {
+	if req.Name == "" {
+		all, err := sysrecords.Documents(ctx, m.cfg.Cluster)
+		return &clusterpb.ListConfigsResponse{Documents: all}, err
+	}
+	doc, err := m.document(ctx, req.Name)
+	if err != nil {
+		return nil, err
+	}
+	resp, sys := &clusterpb.ListConfigsResponse{Documents: []*metapb.Document{doc}}, &sysrecords.Snapshot{Reader: m.cfg.Cluster}
+	versions, err := sysrecords.DocumentVersions(ctx, sys, doc.Name)
+	for _, version := range versions { // one by one: together they may have 50 MiB
+		v, err := sysrecords.DocumentVersion(ctx, sys, doc.Name, version)
+		if err != nil {
+			return nil, err
+		}
+		v.Text, v.Schema = "", ""
+		resp.Versions = append(resp.Versions, v)
+	}
+	return resp, err
+}
+
+func (m *Manager) document(ctx context.Context, name string) (*metapb.Document, error) {
+	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.DocumentKey(name))
+	if err != nil {
+		return nil, err
+	}
+	if kv.ModRevision == 0 {
+		return nil, &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("there is no document %q", name), Instead: "list the documents with cairn config ls"}
+	}
+	doc := &metapb.Document{}
+	return doc, sysrecords.Decode(kv, doc)
+}
+
+// withDocument completes a requested rollout of a document from its versions. Nodes may have joined since the version was stored, so it checks the schema again.
+func (m *Manager) withDocument(ctx context.Context, asked *metapb.Rollout, s *rollout.State) (*metapb.Rollout, error) {
+	doc, err := m.document(ctx, asked.Document)
+	if err != nil {
+		return nil, err
+	}
+	next, err := sysrecords.DocumentVersion(ctx, m.cfg.Cluster, doc.Name, asked.To)
+	if err != nil {
+		return nil, err
+	}
+	if asked.Reason != "" {
+		next.Schema = "" // a temporary version expires even if a newer node violates the old schema
+	}
+	to, err := parse(doc.Name, next, s.Members())
+	if err != nil {
+		return nil, err
+	}
+	stable, err := sysrecords.DocumentVersion(ctx, m.cfg.Cluster, doc.Name, doc.Stable)
+	if err != nil {
+		return nil, err
+	}
+	from, err := config.Parse(stable.Text)
+	if err != nil {
+		return nil, err
+	}
+	r := proto.CloneOf(asked)
+	r.Features, r.Exempt = to.Features, nil
+	for _, n := range s.Members() {
+		if to.SameFor(from, n) {
+			r.Exempt = append(r.Exempt, n.NodeId)
+		}
+	}
+	if len(r.Exempt) == len(s.Members()) { // the nodes apply it again, which undoes changes by hand
+		r.Exempt = nil
+	}
+	return r, nil
+}

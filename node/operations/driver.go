@@ -1,0 +1,338 @@
+package operations
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/meta/scheduler"
+	"github.com/cairndb/cairn/node/router"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// driver is the state that run keeps between passes. Losing it is harmless. Rollouts have a rollout.Driver instead.
+type driver struct {
+	replicas *operation.ReplicaCounts // result of the last index scan
+	nextScan time.Time                // earliest time of the next one
+
+	// By operation id:
+	pace      map[uint64]*operation.Pace
+	relocated map[uint64]*metapb.RangeDescriptor // last known descriptor of the range being relocated
+	sizes     map[uint64]int64                   // size of that range when first found
+}
+
+// retain forgets all operations but the active ones among ops.
+func (d *driver) retain(ops []*metapb.Operation) {
+	d.pace, d.relocated, d.sizes = ofActive(d.pace, ops), ofActive(d.relocated, ops), ofActive(d.sizes, ops)
+}
+
+func ofActive[V any](byID map[uint64]V, ops []*metapb.Operation) map[uint64]V {
+	out := make(map[uint64]V)
+	for _, op := range ops {
+		if v, ok := byID[op.OpId]; ok && operation.Active(op) {
+			out[op.OpId] = v
+		}
+	}
+	return out
+}
+
+// run drives the operations on the node that leads `sys`, after each change of `sys` and periodically while an operation is active.
+func (m *Manager) run() {
+	again := time.NewTimer(0)
+	defer again.Stop()
+	for {
+		select {
+		case <-m.ctx.Done():
+			return
+		case <-m.wake:
+		case <-again.C:
+		}
+		again.Stop()
+		if !m.leads() {
+			m.drive = driver{pace: m.drive.pace} // or short terms would restart every wait, and a decommission or hold would never end
+			m.counts.running.Store(0)
+			m.counts.paused.Store(0)
+			continue // a role change wakes the loop
+		}
+		if wait, ok := m.stepAll(); ok {
+			again.Reset(wait)
+		}
+	}
+}
+
+// stepAll steps all active operations. It returns the time until the next pass, or false if only a change requires one.
+func (m *Manager) stepAll() (time.Duration, bool) {
+	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
+	defer cancel()
+	r, err := m.read(ctx)
+	if err != nil {
+		m.cfg.Logger.Debug("cannot read the operations; trying again", "error", err)
+		return operationPoll, true
+	}
+	m.drive.retain(r.ops)
+	m.countActive(r.ops)
+	wait, timed := time.Duration(0), false
+	for _, op := range r.ops {
+		if op.Rollout != nil || op.State != metapb.OperationState_OPERATION_STATE_RUNNING {
+			continue
+		}
+		if err := m.step(op, r); err != nil && m.ctx.Err() == nil {
+			m.cfg.Logger.Info("cannot update an operation; trying again", "id", op.OpId, "error", err)
+		}
+		if next := m.nextStep(op); !timed || next < wait {
+			wait, timed = next, true
+		}
+	}
+	return wait, timed
+}
+
+// nextStep returns the time until the next step of a running operation.
+func (m *Manager) nextStep(op *metapb.Operation) time.Duration {
+	if op.Kind == metapb.OperationKind_OPERATION_KIND_HOLD {
+		return max(m.drive.pace[op.OpId].HoldLeft(op, m.cfg.Store.Now()), operationPoll)
+	}
+	return operationPoll
+}
+
+// step determines the progress of an operation and records it. If its record, or a node's, has changed meanwhile, the next pass follows soon.
+func (m *Manager) step(op *metapb.Operation, r *records) error {
+	pace := m.drive.pace[op.OpId]
+	if pace == nil {
+		pace = &operation.Pace{}
+		m.drive.pace[op.OpId] = pace
+	}
+	w := &operation.ClusterState{Nodes: r.nodes}
+	m.observe(op, w, pace)
+	w.Now, w.NowMicros = m.cfg.Store.Now(), m.cfg.UnixMicros()
+	c, err := operation.Next(op, w, pace)
+	if err != nil || c.Nothing() {
+		return err
+	}
+	var t sysrecords.Txn
+	if c.Op == nil { // the changes to the nodes require that the operation is still active
+		t.At(sysrecords.OperationKey(op.OpId), r.revision[string(sysrecords.OperationKey(op.OpId))])
+	}
+	r.add(&t, c)
+	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout) // a new time-out, because observe may have used up the first
+	defer cancel()
+	written, err := t.Commit(ctx, m.cfg.Cluster)
+	if written && c.Op != nil {
+		m.countEnded(c.Op)
+		m.trace(ctx, r, c.Op)
+	}
+	return err
+}
+
+// countEnded counts and logs an operation if it has ended.
+func (m *Manager) countEnded(op *metapb.Operation) {
+	switch op.State {
+	case metapb.OperationState_OPERATION_STATE_DONE:
+		m.counts.done.Add(1)
+	case metapb.OperationState_OPERATION_STATE_FAILED:
+		m.counts.failed.Add(1)
+	}
+	if !operation.Active(op) {
+		m.cfg.Logger.Info("operation ended", "id", op.OpId, "what", operation.Describe(op), "state", operation.State(op.State), "outcome", op.Outcome)
+		m.record(op, strings.TrimSuffix(operation.State(op.State)+": "+op.Outcome, ": "))
+	}
+}
+
+// record records an event of an operation. Rollouts record their steps themselves.
+func (m *Manager) record(op *metapb.Operation, what string) {
+	if op.Kind != metapb.OperationKind_OPERATION_KIND_ROLLOUT {
+		m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_OPERATION, RangeId: op.RangeId, Message: fmt.Sprintf("operation %d (%s): %s", op.OpId, operation.Describe(op), what)})
+	}
+}
+
+// observe collects the facts that determine an operation's progress.
+func (m *Manager) observe(op *metapb.Operation, w *operation.ClusterState, pace *operation.Pace) {
+	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
+	defer cancel()
+	stalled := pace.Stalled(m.cfg.Store.Now())
+	var some []uint64
+	switch op.Kind {
+	case metapb.OperationKind_OPERATION_KIND_DRAIN:
+		w.Leads = m.leaderships(ctx, op.Nodes, stalled)
+		for _, l := range w.Leads {
+			some = append(some, l.Some...)
+		}
+	case metapb.OperationKind_OPERATION_KIND_DECOMMISSION:
+		if err := m.scanIndex(); err != nil {
+			w.Unknown = err.Error()
+			return
+		}
+		w.Replicas, w.Bytes = m.drive.replicas, make(map[uint64]uint64)
+		w.Copied = m.copiedBytes(ctx, op, w.Nodes)
+		health, _, _ := m.cfg.Cluster.Health()
+		for _, h := range health {
+			w.Bytes[h.NodeId] = h.GetLoad().GetBytes()
+		}
+		for _, id := range op.Nodes {
+			some = append(some, w.Replicas.Of(id).Some...)
+		}
+	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
+		if err := m.locate(ctx, op, w); err != nil {
+			w.Unknown = err.Error()
+			return
+		}
+		some = []uint64{op.RangeId}
+	}
+	if stalled && len(some) > 0 {
+		w.Why = m.delayReason(ctx, slices.Min(some))
+	}
+}
+
+// scanIndex scans the index if a scan is due.
+func (m *Manager) scanIndex() error {
+	began := time.Now()
+	if m.drive.replicas != nil && began.Before(m.drive.nextScan) {
+		return nil
+	}
+	t := &operation.ReplicaCounts{At: m.cfg.Store.Now()}
+	err := m.eachRange(m.ctx, func(d *metapb.RangeDescriptor) bool { t.Add(d); return true })
+	m.drive.nextScan = time.Now().Add(scanPause(time.Since(began), t.Ranges))
+	if err == nil {
+		m.drive.replicas = t
+	}
+	return err
+}
+
+// scanPause returns the time until the next scan of the index.
+func scanPause(took time.Duration, ranges uint64) time.Duration {
+	return min(took, time.Duration(ranges)*operationScanRange) * operationScanShare
+}
+
+// leaderships returns the number of ranges that each node leads. If some is set, it also names a few of these ranges.
+func (m *Manager) leaderships(ctx context.Context, nodes []uint64, some bool) map[uint64]operation.Leads {
+	answers := make([]operation.Leads, len(nodes))
+	var g errgroup.Group
+	g.SetLimit(StatusFanout)
+	for i, id := range nodes {
+		g.Go(func() error {
+			ctx, cancel := context.WithTimeout(ctx, StatusTimeout)
+			defer cancel()
+			st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(id), some)
+			if err != nil {
+				answers[i].Silent = err.Error()
+				return nil
+			}
+			answers[i] = leads(st)
+			return nil
+		})
+	}
+	_ = g.Wait() // each answer carries its own error
+	out := make(map[uint64]operation.Leads, len(nodes))
+	for i, id := range nodes {
+		out[id] = answers[i]
+	}
+	return out
+}
+
+func leads(st *clusterpb.NodeStatusResponse) operation.Leads {
+	l := operation.Leads{Ranges: st.GetStore().GetLeaders()}
+	for _, r := range st.Replicas {
+		if r.Leader && len(l.Some) < operation.OperationSome {
+			l.Some = append(l.Some, r.Descriptor_.GetRangeId())
+		}
+	}
+	return l
+}
+
+// locate finds the current replicas of a range being relocated, and whether the wanted node leads it.
+func (m *Manager) locate(ctx context.Context, op *metapb.Operation, w *operation.ClusterState) error {
+	last := m.drive.relocated[op.OpId]
+	if last == nil {
+		found, err := m.FindRange(ctx, base.RangeID(op.RangeId))
+		if err != nil || found == nil {
+			return err
+		}
+		last = found
+		m.drive.sizes[op.OpId] = m.rangeSize(ctx, found)
+	}
+	now, err := m.cfg.Cluster.Descriptor(ctx, base.KeyspaceID(last.KeyspaceId), last.Start)
+	switch {
+	case err != nil:
+		return fmt.Errorf("%s: cannot read the descriptor: %w", base.RangeID(op.RangeId), err)
+	case now.RangeId != op.RangeId:
+		return nil // another range begins there: the range is gone
+	}
+	w.Range, m.drive.relocated[op.OpId] = now, now
+	if now.Shard != nil {
+		w.Copied = m.copiedBytes(ctx, op, w.Nodes)
+	}
+	w.Bytes = map[uint64]uint64{op.RangeId: uint64(m.drive.sizes[op.OpId])}
+	if op.Leader == 0 {
+		return nil
+	}
+	if st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(op.Leader), true); err == nil {
+		for _, r := range st.Replicas {
+			if r.Leader && r.Descriptor_.GetRangeId() == op.RangeId {
+				w.Leader = op.Leader
+			}
+		}
+	}
+	return nil
+}
+
+// rangeSize requests the size of a range from its nodes. It returns 0 if none of them reports it.
+func (m *Manager) rangeSize(ctx context.Context, d *metapb.RangeDescriptor) int64 {
+	index, ok := route.IndexKeyspace(base.KeyspaceID(d.KeyspaceId))
+	if !ok {
+		index = base.KeyspaceRoot
+	}
+	nodes := make([]uint64, len(d.Replicas))
+	for i, r := range d.Replicas {
+		nodes[i] = r.NodeId
+	}
+	return m.sizes(ctx, nodes, index)[d.RangeId]
+}
+
+// delayReason returns the scheduler's reason for not moving a range.
+func (m *Manager) delayReason(ctx context.Context, id uint64) string {
+	e, _, err := m.Explain(ctx, base.RangeID(id), 0)
+	if err != nil {
+		return "cannot get the reason from the scheduler: " + err.Error()
+	}
+	if e.UnderWay != "" {
+		return strings.TrimPrefix(e.UnderWay, "waiting because ")
+	}
+	if e.Decision != "" {
+		return "next change: " + e.Decision
+	}
+	return strings.TrimPrefix(e.Reason, "waiting because ")
+}
+
+// Explain returns what the range's scheduler would decide now, and the scheduler's node. See allocator.Explain for from.
+// The range needs no leader. If ctx allows stale reads, this node runs the planner itself, and returns node 0.
+func (m *Manager) Explain(ctx context.Context, id base.RangeID, from base.NodeID) (*metapb.Explanation, base.NodeID, error) {
+	d, err := m.findIndexed(ctx, id)
+	switch {
+	case err != nil:
+		return nil, 0, err
+	case d == nil:
+		return nil, 0, noRange(id)
+	case !router.StaleAllowed(ctx):
+		return m.cfg.Cluster.Explain(ctx, d, from)
+	}
+	r, err := m.read(ctx)
+	if err != nil {
+		return nil, 0, err
+	}
+	c, err := m.sample(ctx, r)
+	if err != nil {
+		return nil, 0, err
+	}
+	x := scheduler.Explain(c.snapshot(), d, from)
+	x.Advice = append(x.Advice, "nothing moves while the index has no quorum: start the nodes that cairn status names")
+	return x, 0, nil
+}

@@ -1,0 +1,145 @@
+package operations
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/route"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// eachRange calls f with the stored descriptor of every range until f returns false: root's from the range itself, all others from the range index. The
+// result is not a consistent snapshot: a range that splits or merges meanwhile may appear twice, with different bounds.
+func (m *Manager) eachRange(ctx context.Context, f func(*metapb.RangeDescriptor) bool) error {
+	root, err := m.root(ctx)
+	if err != nil {
+		return fmt.Errorf("cannot read the descriptor of root: %w", err)
+	}
+	if !f(root) {
+		return nil
+	}
+	for _, index := range []base.KeyspaceID{base.KeyspaceRoot, base.KeyspaceMeta} {
+		req := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: base.CheckIndexPage}
+		for {
+			resp, err := m.page(ctx, index, req)
+			if err != nil {
+				return fmt.Errorf("cannot read the range index in %s: %w", index, err)
+			}
+			for _, kv := range resp.Kvs {
+				d, err := desc.Decode(kv.Value)
+				if err != nil {
+					return &base.Corruption{Where: fmt.Sprintf("index entry %q", kv.Key), Cause: err}
+				}
+				if !f(d) {
+					return nil
+				}
+			}
+			if !resp.More || len(resp.Kvs) == 0 {
+				break
+			}
+			req.Key = append(resp.Kvs[len(resp.Kvs)-1].Key, 0)
+		}
+	}
+	return nil
+}
+
+// root and page limit the wait for an unavailable range to that of a client. The error then names the range.
+func (m *Manager) root(ctx context.Context) (*metapb.RangeDescriptor, error) {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	return m.cfg.Cluster.Descriptor(ctx, base.KeyspaceRoot, nil)
+}
+
+func (m *Manager) page(ctx context.Context, index base.KeyspaceID, req *pb.RangeRequest) (*pb.RangeResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, base.RequestTimeout)
+	defer cancel()
+	return m.cfg.Cluster.Range(ctx, index, req)
+}
+
+// FindRange finds a range by id, and returns its current descriptor from the range itself; nil if it does not exist.
+// If most of the range's nodes are down, the error is a *base.Refused that names them.
+func (m *Manager) FindRange(ctx context.Context, id base.RangeID) (*metapb.RangeDescriptor, error) {
+	indexed, err := m.findIndexed(ctx, id)
+	if err != nil || indexed == nil {
+		return nil, err
+	}
+	ks := base.KeyspaceID(indexed.KeyspaceId)
+	briefly, cancel := context.WithTimeout(ctx, leaderPatience)
+	defer cancel()
+	now, err := m.cfg.Cluster.Descriptor(briefly, ks, indexed.Start)
+	if err != nil {
+		if err := m.checkQuorum(ctx, indexed); err != nil {
+			return nil, err
+		}
+		now, err = m.cfg.Cluster.Descriptor(ctx, ks, indexed.Start)
+	}
+	if err != nil || now.RangeId != indexed.RangeId { // the range may have been merged since
+		return nil, err
+	}
+	return now, nil
+}
+
+// findIndexed returns the descriptor of a range from the index, or nil. It works while the range has no leader.
+func (m *Manager) findIndexed(ctx context.Context, id base.RangeID) (found *metapb.RangeDescriptor, err error) {
+	if d := m.findShard(ctx, id); d != nil {
+		return d, nil
+	}
+	err = m.eachRange(ctx, func(d *metapb.RangeDescriptor) bool {
+		if base.RangeID(d.RangeId) == id {
+			found = d
+		}
+		return found == nil
+	})
+	return found, err
+}
+
+// findShard saves the scan of a large index if id is a shard, because the ranges of a group have consecutive ids.
+// It returns nil after any error.
+func (m *Manager) findShard(ctx context.Context, id base.RangeID) *metapb.RangeDescriptor {
+	if id < base.FirstFreeID {
+		return nil
+	}
+	records, _ := sysrecords.Keyspaces(ctx, sysrecords.Serializable(m.cfg.Cluster))
+	for _, k := range records {
+		n := uint64(id) - k.First.GetRangeId()
+		if n >= uint64(k.ShardGroup.GetShards()) {
+			continue
+		}
+		start, end := route.IndexSpan(base.KeyspaceID(k.KeyspaceId), desc.ShardKey(uint32(n)))
+		req := &pb.RangeRequest{Key: start, RangeEnd: end, Limit: 1, Serializable: true}
+		if resp, _ := m.page(ctx, base.KeyspaceMeta, req); len(resp.GetKvs()) > 0 {
+			if d, err := desc.Decode(resp.Kvs[0].Value); err == nil && base.RangeID(d.RangeId) == id {
+				return d
+			}
+		}
+	}
+	return nil
+}
+
+// checkQuorum returns a *base.Refused if too few nodes of a range answer for it to elect a leader.
+func (m *Manager) checkQuorum(ctx context.Context, d *metapb.RangeDescriptor) error {
+	var nodes []uint64
+	for _, r := range d.Replicas {
+		nodes = append(nodes, r.NodeId)
+	}
+	answers := m.leaderships(ctx, nodes, false)
+	silent := slices.DeleteFunc(nodes, func(n uint64) bool { return answers[n].Silent == "" })
+	if ctx.Err() != nil || desc.HasQuorum(d, func(n base.NodeID) bool { return !slices.Contains(silent, uint64(n)) }) {
+		return ctx.Err()
+	}
+	return refuse(
+		fmt.Sprintf("%s has no leader, and no majority to elect one: no answer from %s",
+			base.RangeID(d.RangeId), operation.FormatNodes(silent)),
+		"start those nodes; if they are lost, see cairn recover --help")
+}
+
+func noRange(id base.RangeID) error {
+	return &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("range %s does not exist", id), Instead: "list ranges with cairn range ls"}
+}

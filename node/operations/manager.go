@@ -1,0 +1,179 @@
+package operations
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// List returns the active operations, or all if ended is set, sorted by id.
+func (m *Manager) List(ctx context.Context, ended bool) ([]*metapb.Operation, error) {
+	ops, err := sysrecords.Operations(ctx, m.cfg.Cluster)
+	for _, op := range ops {
+		m.withProgress(op)
+	}
+	return slices.DeleteFunc(ops, func(op *metapb.Operation) bool { return !ended && !operation.Active(op) }), err
+}
+
+// Operation returns the operation with this id.
+func (m *Manager) Operation(ctx context.Context, id uint64) (*metapb.Operation, error) {
+	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.OperationKey(id))
+	if err != nil {
+		return nil, err
+	}
+	if kv.ModRevision == 0 {
+		return nil, noOperation(id)
+	}
+	op := &metapb.Operation{}
+	err = sysrecords.Decode(kv, op)
+	return m.withProgress(op), err
+}
+
+// Begin starts an operation, unless the same one is already active: then it returns that. It rejects an operation that could not complete. With dryRun it
+// changes nothing. steps describes what will be done.
+func (m *Manager) Begin(ctx context.Context, asked *metapb.Operation, dryRun bool) (op *metapb.Operation, steps []string, err error) {
+	if asked == nil {
+		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing operation"}
+	}
+	if asked.Rollout != nil {
+		r := proto.CloneOf(asked.Rollout)
+		r.Reason = "" // only Cairn itself has one
+		return m.beginRollout(ctx, r, dryRun)
+	}
+	var state *cluster // read once: a conflict on the records does not change the index
+	var found *metapb.RangeDescriptor
+	fresh := false // not already active
+	if asked.Kind == metapb.OperationKind_OPERATION_KIND_RELOCATE {
+		if found, err = m.FindRange(ctx, base.RangeID(asked.RangeId)); err != nil {
+			return nil, nil, err
+		}
+	}
+	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+		k := &operation.Known{NowMicros: m.cfg.UnixMicros(), Operations: r.ops, Nodes: r.nodes, Range: found}
+		c, err := operation.Start(asked, r.last+1, k)
+		if err != nil {
+			return false, err
+		}
+		op = c.Op
+		if fresh = op.OpId == r.last+1; !fresh {
+			steps = []string{fmt.Sprintf("already in progress as operation %d", op.OpId)}
+			return false, nil
+		}
+		if state == nil {
+			if state, err = m.survey(ctx, r); err != nil {
+				return false, err
+			}
+		}
+		if err := state.check(op); err != nil {
+			return false, err
+		}
+		steps = state.steps(op, c.Nodes)
+		r.begin(t, c)
+		return !dryRun, nil
+	})
+	if err != nil {
+		return nil, nil, err
+	}
+	if dryRun && fresh {
+		op.OpId = 0 // no operation was created
+	} else if fresh {
+		m.record(op, "started")
+	}
+	m.cfg.Logger.Info("operation", "id", op.OpId, "what", operation.Describe(op), "dry_run", dryRun)
+	return op, steps, nil
+}
+
+// Change cancels, pauses or resumes an operation. It has no effect if the operation is already in that state.
+func (m *Manager) Change(ctx context.Context, id uint64, change clusterpb.OperationChange, dryRun bool) (op *metapb.Operation, err error) {
+	f := map[clusterpb.OperationChange]func(*metapb.Operation, []*metapb.NodeRecord, int64) (operation.Change, error){
+		clusterpb.OperationChange_OPERATION_CHANGE_CANCEL: operation.Cancel,
+		clusterpb.OperationChange_OPERATION_CHANGE_PAUSE:  operation.Pause,
+		clusterpb.OperationChange_OPERATION_CHANGE_RESUME: operation.Resume,
+	}[change]
+	if f == nil {
+		return nil, &base.Refused{For: base.RefusedMalformed, Reason: "unknown change of an operation", Instead: "cancel, pause or resume it"}
+	}
+	changed := false
+	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+		if op, err = r.operation(id); err != nil {
+			return false, err
+		}
+		var c operation.Change
+		if op.Rollout != nil {
+			c, err = changeRollout(op, change, m.cfg.UnixMicros())
+		} else {
+			c, err = f(op, r.nodes, m.cfg.UnixMicros())
+		}
+		if err != nil || c.Nothing() {
+			return false, err
+		}
+		op, changed = c.Op, !dryRun
+		r.add(t, c)
+		return changed, nil
+	})
+	if err == nil && changed {
+		m.record(op, operation.State(op.State))
+	}
+	return op, err
+}
+
+// ChangeNode changes a node's record on behalf of an operator. Operations whose effect on the record it reverts are ended.
+func (m *Manager) ChangeNode(ctx context.Context, req *clusterpb.ChangeNodeRequest) (rec *metapb.NodeRecord, err error) {
+	var state *cluster
+	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+		old, err := r.node(req.NodeId)
+		if err != nil {
+			return false, err
+		}
+		now := m.cfg.UnixMicros()
+		if req.Force && req.Change == clusterpb.NodeChange_NODE_CHANGE_REMOVE {
+			rec, err = operation.ForceRemove(old, now)
+		} else {
+			rec, err = operation.ChangeNode(old, req.Change, now)
+		}
+		if err != nil {
+			return false, err
+		}
+		if req.Change == clusterpb.NodeChange_NODE_CHANGE_REMOVE && rec != old {
+			if state == nil {
+				if state, err = m.survey(ctx, r); err != nil {
+					return false, err
+				}
+			}
+			if err := state.mayRemove(old, req.Force); err != nil {
+				return false, err
+			}
+		}
+		var c operation.Change
+		if rec != old {
+			c.Nodes = []*metapb.NodeRecord{rec}
+		}
+		r.add(t, c)
+		ended := false
+		for _, op := range r.ops {
+			if operation.IsUndone(op, rec) {
+				r.add(t, operation.Change{Op: operation.Released(op, req.NodeId, now)})
+				ended = true
+			}
+		}
+		return (rec != old || ended) && !req.DryRun, nil
+	})
+	if err == nil {
+		if !req.DryRun {
+			what := strings.ToLower(strings.TrimPrefix(req.Change.String(), "NODE_CHANGE_"))
+			m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_OPERATION, PeerNodeId: req.NodeId, Message: what + " " + base.NodeID(req.NodeId).String()})
+		}
+		m.cfg.Logger.Info("node changed by an operator", "node", base.NodeID(req.NodeId), "change", req.Change, "dry_run", req.DryRun)
+	}
+	return rec, err
+}

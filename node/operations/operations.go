@@ -1,0 +1,165 @@
+// Package operations stores operations, policies and configuration documents as records in `sys`, and drives the operations: rollouts in rollouts.go, the
+// others in driver.go.
+//
+// All state is in `sys`, so the managers of all nodes can work at the same time. An operation starts or ends in one transaction over its record and those
+// of its nodes (see meta/operation); if two requests change the same record, one of them retries. On the leader of `sys`, the manager also determines the
+// progress of operations from the stored descriptors and records it. The next leader continues from the records.
+package operations
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/rollout"
+	"github.com/cairndb/cairn/node/events"
+	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/tracing"
+	"github.com/cairndb/cairn/raftgroup"
+)
+
+// Config configures a Manager.
+type Config struct {
+	Node    base.NodeID
+	Cluster Cluster
+	Store   Store
+	// Founders is the number of nodes that create the cluster together, or 0 if this node does not know it.
+	Founders int
+	// Status returns the status of all nodes and their ranges.
+	Status func(context.Context) *clusterpb.StatusResponse
+	// Targets returns the last answer to this node's heartbeats, or nil.
+	Targets    func() *metapb.Targets
+	Settle     time.Duration   // between reserving nodes for a hold and judging them; 0: operation.OperationSettle
+	Events     *events.Log     // nil: events are discarded
+	Tracer     *tracing.Tracer // nil: operations are not traced
+	UnixMicros func() int64    // wall clock
+	Logger     *slog.Logger
+}
+
+// Manager manages operations and policies. Its methods are safe for concurrent use.
+type Manager struct {
+	cfg Config
+
+	forecasting chan struct{} // capacity 1; held by WhatIf
+
+	wake   chan struct{} // capacity 1
+	ctx    context.Context
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
+
+	mu      sync.Mutex
+	changed chan struct{} // closed when `sys` has changed on this node
+
+	rollouts struct {
+		sync.Mutex
+		driver *rollout.Driver // nil unless this node leads `sys`
+		term   uint64
+	}
+
+	drive  driver // used only by run
+	counts struct{ running, paused, done, failed atomic.Int64 }
+}
+
+// New returns a manager. Start runs its loop.
+func New(cfg Config) *Manager {
+	if cfg.Logger == nil {
+		cfg.Logger = slog.New(slog.DiscardHandler)
+	}
+	cfg.Settle = cmp.Or(cfg.Settle, operation.OperationSettle)
+	ctx, cancel := context.WithCancel(context.Background())
+	return &Manager{cfg: cfg, forecasting: make(chan struct{}, 1), wake: make(chan struct{}, 1), ctx: ctx, cancel: cancel, changed: make(chan struct{})}
+}
+
+// Start starts the loop that drives operations while this node leads `sys`.
+func (m *Manager) Start() {
+	m.wg.Go(m.run)
+	m.wg.Go(m.runRollouts)
+}
+
+// Stop stops the loop.
+func (m *Manager) Stop() {
+	m.cancel()
+	m.wg.Wait()
+}
+
+// OnReplicaChanged implements store.ReplicaObserver.
+func (m *Manager) OnReplicaChanged(c raftgroup.StateChange) {
+	if c.Range == base.RangeSys {
+		m.sysChanged()
+	}
+}
+
+// OnApplied implements store.ApplyObserver.
+func (m *Manager) OnApplied(a store.Applied) {
+	if a.Range == base.RangeSys {
+		m.sysChanged()
+	}
+}
+
+// leads reports whether this node leads `sys`.
+func (m *Manager) leads() bool {
+	st, ok := m.cfg.Store.State(base.RangeSys)
+	return ok && st.Role == raftgroup.Leader
+}
+
+// sysChanged wakes everything that waits for a change of `sys`.
+func (m *Manager) sysChanged() {
+	select {
+	case m.wake <- struct{}{}:
+	default:
+	}
+	m.mu.Lock()
+	close(m.changed)
+	m.changed = make(chan struct{})
+	m.mu.Unlock()
+}
+
+// nextChange returns a channel that is closed at the next change of `sys` on this node.
+func (m *Manager) nextChange() <-chan struct{} {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.changed
+}
+
+// Watch calls send with the current state of an operation, and again after each change, until it has ended. This node must have a replica of `sys`.
+func (m *Manager) Watch(ctx context.Context, id uint64, send func(*metapb.Operation) error) error {
+	var sent *metapb.Operation
+	for {
+		next := m.nextChange() // before reading, so as not to miss a change
+		op, err := m.Operation(ctx, id)
+		if err != nil {
+			return err
+		}
+		if op.Generation != sent.GetGeneration() || op.Waiting != sent.GetWaiting() {
+			if err := send(op); err != nil {
+				return err
+			}
+			sent = op
+		}
+		if !operation.Active(op) {
+			return nil
+		}
+		if !m.cfg.Store.Has(base.RangeSys) {
+			return &base.NotLeader{Range: base.RangeSys} // the replica was moved: the client asks another node
+		}
+		var poll <-chan time.Time
+		if op.Rollout != nil { // what it waits for changes without a write
+			poll = time.After(rolloutPoll)
+		}
+		select {
+		case <-next:
+		case <-poll:
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-m.ctx.Done():
+			return base.ErrStopped
+		}
+	}
+}

@@ -1,0 +1,180 @@
+package operations
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// keyspace resolves a keyspace name. An empty name stands for the cluster and returns 0.
+func (m *Manager) keyspace(ctx context.Context, name string) (base.KeyspaceID, error) {
+	if name == "" {
+		return 0, nil
+	}
+	for ks := base.KeyspaceRoot; ks <= base.KeyspaceDefault; ks++ {
+		if ks.String() == name {
+			return ks, nil
+		}
+	}
+	all, err := sysrecords.Keyspaces(ctx, m.cfg.Cluster)
+	if err != nil {
+		return 0, err
+	}
+	for _, k := range all {
+		if k.Name == name {
+			return base.KeyspaceID(k.KeyspaceId), nil
+		}
+	}
+	return 0, &base.NoKeyspace{Name: name}
+}
+
+// policyScope is what a policy applies to: the cluster, a keyspace, or one shard of it.
+type policyScope struct {
+	keyspace base.KeyspaceID // 0: the cluster
+	shard    *uint32
+	rangeID  base.RangeID // of the shard
+}
+
+func (m *Manager) scope(ctx context.Context, keyspace string, shard *uint32) (policyScope, error) {
+	if shard == nil {
+		ks, err := m.keyspace(ctx, keyspace)
+		return policyScope{keyspace: ks}, err
+	}
+	all, err := sysrecords.Keyspaces(ctx, m.cfg.Cluster)
+	if err != nil {
+		return policyScope{}, err
+	}
+	for _, k := range all {
+		if k.Name == keyspace && *shard < k.ShardGroup.GetShards() {
+			return policyScope{base.KeyspaceID(k.KeyspaceId), shard, base.RangeID(k.First.GetRangeId() + uint64(*shard))}, nil
+		}
+	}
+	return policyScope{}, status.Errorf(codes.NotFound, "no shard %s/%d: list the groups with cairn shard-group ls", keyspace, *shard)
+}
+
+// replace returns the record that results from setting p in this scope, with the generation of old.
+func (s policyScope) replace(old, p *metapb.PolicyRecord) (*metapb.PolicyRecord, error) {
+	set := proto.CloneOf(p)
+	set.KeyspaceId, set.Generation, set.ShardGroup, set.Shards = uint64(s.keyspace), old.Generation, old.ShardGroup, old.Shards
+	if err := policy.Check(set); err != nil || s.shard == nil {
+		return set, err
+	}
+	own := &metapb.ShardPolicy{Shard: *s.shard, RangeId: uint64(s.rangeID), Placement: set.Placement}
+	set.Placement, set.Cluster = old.Placement, nil
+	return policy.WithShard(set, own)
+}
+
+// stored returns the scope's record, which is empty if there is none.
+func (s policyScope) stored(all []*metapb.PolicyRecord) *metapb.PolicyRecord {
+	return cmp.Or(policy.Of(all, s.keyspace), &metapb.PolicyRecord{KeyspaceId: uint64(s.keyspace)})
+}
+
+// Policy returns the stored policy of the cluster, a keyspace or a shard, and the effective one with all defaults.
+func (m *Manager) Policy(ctx context.Context, req *clusterpb.GetPolicyRequest) (stored, effective *metapb.PolicyRecord, err error) {
+	s, err := m.scope(ctx, req.Keyspace, req.Shard)
+	if err != nil {
+		return nil, nil, err
+	}
+	all, err := sysrecords.Policies(ctx, m.cfg.Cluster)
+	if err != nil {
+		return nil, nil, err
+	}
+	if stored = s.stored(all); s.keyspace == 0 {
+		return stored, policy.Cluster(stored), nil
+	}
+	if effective = policy.Keyspace(s.keyspace, stored, policy.Of(all, 0)); s.shard == nil {
+		return stored, effective, nil
+	}
+	return policy.Shard(stored, *s.shard, nil), policy.Shard(stored, *s.shard, effective.Placement), nil
+}
+
+// SetPolicy replaces a policy if its generation is still that of the request. It rejects a policy that the present nodes cannot satisfy, and returns
+// warnings for one that they can satisfy only in part.
+func (m *Manager) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest) (set *metapb.PolicyRecord, warnings []string, err error) {
+	if req.Policy == nil {
+		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing policy"}
+	}
+	s, err := m.scope(ctx, req.Keyspace, req.Shard)
+	if err == nil && s.shard != nil {
+		err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionShardPolicies)
+	}
+	if err == nil && req.Policy.Placement.GetFailoverAfterMillis() > 0 {
+		err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionPatience)
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	key := sysrecords.PolicyKey(s.keyspace)
+	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (bool, error) {
+		kv, err := sysrecords.Get(ctx, m.cfg.Cluster, key)
+		if err != nil {
+			return false, err
+		}
+		old := &metapb.PolicyRecord{KeyspaceId: uint64(s.keyspace)}
+		if err := sysrecords.Decode(kv, old); err != nil {
+			return false, err
+		}
+		if set, err = s.replace(old, req.Policy); err != nil || proto.Equal(set, old) {
+			return false, err // if it is set already, an earlier attempt may have had an ambiguous result
+		}
+		if req.Policy.Generation != old.Generation {
+			return false, &base.Refused{For: base.RefusedChanged, Reason: fmt.Sprintf("the policy has changed: it is at generation %d, but the request is based on generation %d", old.Generation, req.Policy.Generation),
+				Instead: "check it with cairn policy show, and set it again"}
+		}
+		if !onlyPatienceDiffers(old, set) { // that must be possible while nodes are down, and the index has no leader
+			state, err := m.survey(ctx, r)
+			if err != nil {
+				return false, err
+			}
+			if warnings, err = state.checkPolicy(s, set); err != nil {
+				return false, err
+			}
+		}
+		set.Generation = old.Generation + 1
+		t.At(key, kv.ModRevision)
+		t.PutMessage(key, set)
+		return !req.DryRun, nil
+	})
+	if err != nil {
+		return nil, nil, err
+	}
+	if s.shard != nil {
+		set = policy.Shard(set, *s.shard, nil)
+	}
+	if !req.DryRun {
+		m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_OPERATION, Group: req.Keyspace, Shard: req.Shard, Message: "policy set: " + cmp.Or(describe(set), "defaults")})
+	}
+	m.cfg.Logger.Info("policy set", "keyspace", req.Keyspace, "policy", describe(set), "dry_run", req.DryRun)
+	return set, warnings, nil
+}
+
+// onlyPatienceDiffers reports whether two records are equal, apart from failover_after.
+func onlyPatienceDiffers(a, b *metapb.PolicyRecord) bool {
+	differs := func(k policy.Key) bool { return k.Name != "failover_after" && k.Get(a) != k.Get(b) }
+	equal := func(x, y *metapb.ShardPolicy) bool { return proto.Equal(x, y) }
+	return !slices.ContainsFunc(policy.Keys(), differs) && slices.EqualFunc(a.Shards, b.Shards, equal)
+}
+
+// describe formats the fields of a policy that are set.
+func describe(p *metapb.PolicyRecord) string {
+	var parts []string
+	for _, k := range policy.Keys() {
+		if v := k.Get(p); v != k.Get(&metapb.PolicyRecord{}) {
+			parts = append(parts, k.Name+"="+v)
+		}
+	}
+	return strings.Join(parts, " ")
+}

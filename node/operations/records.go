@@ -1,0 +1,178 @@
+package operations
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/meta/rollout"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// records holds the records that a change is based on, with the revisions at which they were read.
+type records struct {
+	last     uint64 // highest id of an operation
+	counter  int64  // revision of the counter
+	ops      []*metapb.Operation
+	nodes    []*metapb.NodeRecord
+	revision map[string]int64 // by key
+	nodeKeys map[uint64][]byte
+	changed  []*metapb.Operation // added to a transaction
+
+	at        int64 // revision of `sys` at which all of them were read
+	documents []*metapb.Document
+	version   base.Version
+	policy    *metapb.ClusterPolicy
+}
+
+func (m *Manager) read(ctx context.Context) (*records, error) {
+	c := &sysrecords.Snapshot{Reader: m.cfg.Cluster}
+	counter, err := sysrecords.Get(ctx, c, sysrecords.OperationCounter())
+	if err != nil {
+		return nil, err
+	}
+	r := &records{at: c.Revision, counter: counter.ModRevision, revision: make(map[string]int64), nodeKeys: make(map[uint64][]byte)}
+	if r.last, err = sysrecords.Counter(counter, 1); err != nil {
+		return nil, err
+	}
+	list := func(start, end []byte) ([]*mvccpb.KeyValue, error) {
+		kvs, err := sysrecords.List(ctx, c, start, end)
+		for _, kv := range kvs {
+			r.revision[string(kv.Key)] = kv.ModRevision
+		}
+		return kvs, err
+	}
+	kvs, err := list(sysrecords.OperationSpan())
+	if err == nil {
+		r.ops, err = sysrecords.DecodeAll[metapb.Operation](kvs)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if kvs, err = list(sysrecords.NodeSpan()); err == nil {
+		r.nodes, err = sysrecords.DecodeAll[metapb.NodeRecord](kvs)
+	}
+	if err != nil {
+		return nil, err
+	}
+	for i, n := range r.nodes {
+		r.nodeKeys[n.NodeId] = kvs[i].Key
+	}
+	if r.documents, err = sysrecords.Documents(ctx, c); err != nil {
+		return nil, err
+	}
+	version, err := sysrecords.Get(ctx, c, sysrecords.ClusterVersionKey())
+	if err != nil {
+		return nil, err
+	}
+	policies, err := sysrecords.Policies(ctx, c)
+	r.version, r.policy = base.ClusterVersion(string(version.Value)), policy.Of(policies, 0).GetCluster()
+	return r, err
+}
+
+func (r *records) state() *rollout.State {
+	return &rollout.State{Revision: r.at, Version: r.version, Operations: r.ops, Nodes: r.nodes, Documents: r.documents,
+		FinalizeAfter: time.Duration(r.policy.GetFinalizeAfterMillis()) * time.Millisecond}
+}
+
+// unchanged makes a transaction conditional on all records of the state: none may have been written or added since they were read.
+func (r *records) unchanged(t *sysrecords.Txn) {
+	t.NoneAfter(r.at, sysrecords.ClusterVersionKey(), nil)
+	for _, span := range []func() (start, end []byte){sysrecords.OperationSpan, sysrecords.NodeSpan, sysrecords.DocumentSpan} {
+		start, end := span()
+		t.NoneAfter(r.at, start, end)
+	}
+}
+
+// begin adds a new operation to a transaction.
+func (r *records) begin(t *sysrecords.Txn, c operation.Change) {
+	t.At(sysrecords.OperationCounter(), r.counter)
+	t.PutCounter(sysrecords.OperationCounter(), c.Op.OpId)
+	r.add(t, c)
+	r.prune(t)
+}
+
+// add adds a change to a transaction, on the condition that its records have not changed since they were read.
+func (r *records) add(t *sysrecords.Txn, c operation.Change) {
+	if c.Op != nil {
+		key := sysrecords.OperationKey(c.Op.OpId)
+		t.At(key, r.revision[string(key)])
+		t.PutMessage(key, c.Op)
+		r.changed = append(r.changed, c.Op)
+	}
+	for _, n := range c.Nodes {
+		key := r.nodeKeys[n.NodeId]
+		t.At(key, r.revision[string(key)])
+		t.PutMessage(key, n)
+	}
+}
+
+func (r *records) operation(id uint64) (*metapb.Operation, error) {
+	for _, op := range r.ops {
+		if op.OpId == id {
+			return op, nil
+		}
+	}
+	return nil, noOperation(id)
+}
+
+func noOperation(id uint64) error {
+	return &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("operation %d does not exist", id), Instead: "list operations with cairn op ls --all"}
+}
+
+func (r *records) node(id uint64) (*metapb.NodeRecord, error) {
+	var there []uint64
+	for _, n := range r.nodes {
+		if n.NodeId == id {
+			return n, nil
+		}
+		there = append(there, n.NodeId)
+	}
+	return nil, &base.Refused{For: base.RefusedUnknown, Reason: fmt.Sprintf("unknown node %s", base.NodeID(id)), Instead: "the cluster has " + operation.FormatNodes(there)}
+}
+
+// prune deletes the oldest ended operations in excess of operationsKept.
+func (r *records) prune(t *sysrecords.Txn) {
+	ended := slices.DeleteFunc(slices.Clone(r.ops), operation.Active)
+	slices.SortFunc(ended, func(a, b *metapb.Operation) int { return cmp.Compare(a.OpId, b.OpId) })
+	for i := 0; i < len(ended)-operationsKept && i < 2; i++ { // each start adds one operation, so deleting two catches up
+		key := sysrecords.OperationKey(ended[i].OpId)
+		t.At(key, r.revision[string(key)])
+		t.Delete(key)
+	}
+}
+
+// change reads the records, calls decide to build a transaction, and commits it. It retries if a record has changed meanwhile, and after an ambiguous
+// result: decide then sees whether the earlier attempt took effect. It commits nothing if decide returns false.
+func (m *Manager) change(ctx context.Context, decide func(*records, *sysrecords.Txn) (write bool, err error)) error {
+	for range operationTries {
+		r, err := m.read(ctx)
+		if err != nil {
+			return err
+		}
+		var t sysrecords.Txn
+		write, err := decide(r, &t)
+		if err != nil || !write {
+			return err
+		}
+		done, err := t.Commit(ctx, m.cfg.Cluster)
+		var ambiguous *base.Ambiguous
+		switch {
+		case err == nil && done:
+			m.trace(ctx, r, r.changed...)
+			return nil
+		case err != nil && (!errors.As(err, &ambiguous) || ctx.Err() != nil):
+			return err
+		}
+	}
+	return &base.Throttled{What: "changes of operations", RetryAfter: operationPoll}
+}

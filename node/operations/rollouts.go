@@ -1,0 +1,307 @@
+package operations
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/allocator"
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/eventpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/change"
+	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/rollout"
+	"github.com/cairndb/cairn/node/sysrecords"
+	"github.com/cairndb/cairn/raftgroup"
+)
+
+// beginRollout starts a rollout, and describes its stages.
+func (m *Manager) beginRollout(ctx context.Context, asked *metapb.Rollout, dryRun bool) (op *metapb.Operation, steps []string, err error) {
+	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
+		s, complete := r.state(), asked
+		if asked.Kind == metapb.RolloutKind_ROLLOUT_KIND_CONFIG {
+			if asked.Reason != "" && s.Document(asked.Document).GetStable() != asked.From { // only the expiry of a time to live sets Reason
+				return false, refuse("another version has replaced the one that expired", "")
+			}
+			if complete, err = m.withDocument(ctx, asked, s); err != nil {
+				return false, err
+			}
+		}
+		if op, err = rollout.Start(complete, r.last+1, s, m.cfg.UnixMicros()); err != nil {
+			return false, err
+		}
+		if op.OpId <= r.last {
+			steps = []string{fmt.Sprintf("already in progress as operation %d", op.OpId)}
+			return false, nil
+		}
+		survey := rolloutSurvey{cluster: &cluster{}}
+		if dryRun {
+			survey.collect(ctx, m, r)
+		}
+		if steps = rollout.Plan(s, op, &survey); dryRun {
+			op.OpId = 0
+			return false, nil
+		}
+		r.unchanged(t)
+		r.begin(t, operation.Change{Op: op})
+		return true, nil
+	})
+	return op, steps, err
+}
+
+// changeRollout cancels, pauses or resumes a rollout.
+func changeRollout(op *metapb.Operation, change clusterpb.OperationChange, nowMicros int64) (operation.Change, error) {
+	switch {
+	case !operation.Active(op):
+		return operation.Change{}, operation.Ended(op)
+	case change == clusterpb.OperationChange_OPERATION_CHANGE_CANCEL:
+		return operation.Change{Op: rollout.Cancel(op, nowMicros)}, nil
+	case change == clusterpb.OperationChange_OPERATION_CHANGE_PAUSE:
+		return operation.Change{Op: rollout.Pause(op, nowMicros)}, nil
+	}
+	return operation.Change{Op: rollout.Resume(op, nowMicros)}, nil
+}
+
+// ClusterVersion returns the finalized version.
+func (m *Manager) ClusterVersion(ctx context.Context) (base.Version, error) {
+	kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.ClusterVersionKey())
+	return base.ClusterVersion(string(kv.GetValue())), err
+}
+
+// Finalize raises the cluster version to the one that all nodes run.
+func (m *Manager) Finalize(ctx context.Context, dryRun bool) (previous, version base.Version, err error) {
+	err = m.change(ctx, func(r *records, t *sysrecords.Txn) (_ bool, err error) {
+		previous = r.version
+		version, err = rollout.Finalize(r.state())
+		r.unchanged(t)
+		t.Put(sysrecords.ClusterVersionKey(), []byte(version.String()))
+		return version != previous && !dryRun, err
+	})
+	return previous, version, err
+}
+
+// OnHeartbeat implements membership.Driver. It returns nil unless this node leads `sys`, and has read it in this term.
+func (m *Manager) OnHeartbeat(h *metapb.HeartbeatRequest) (t *metapb.Targets) {
+	m.withDriver(func(d *rollout.Driver, now base.Instant) { t = d.OnHeartbeat(now, h) })
+	return t
+}
+
+// withDriver calls f with the driver of this term, if this node leads `sys`. It returns that driver, or nil.
+func (m *Manager) withDriver(f func(*rollout.Driver, base.Instant)) *rollout.Driver {
+	d := &m.rollouts
+	d.Lock()
+	defer d.Unlock()
+	st, ok := m.cfg.Store.State(base.RangeSys)
+	if !ok || st.Role != raftgroup.Leader {
+		d.driver = nil
+		return nil
+	}
+	if d.driver == nil || d.term != st.Term {
+		d.driver, d.term = rollout.NewDriver(m.cfg.Store.Now()), st.Term
+	}
+	f(d.driver, m.cfg.Store.Now())
+	return d.driver
+}
+
+// runRollouts steps the rollouts while this node leads `sys`. It has its own goroutine, so that a slow scan for another operation delays no rollback.
+func (m *Manager) runRollouts() {
+	for m.ctx.Err() == nil {
+		changed := m.nextChange()
+		var again <-chan time.Time
+		if wait, err := m.stepRollouts(); err != nil {
+			m.cfg.Logger.Debug("cannot step the rollouts; trying again", "error", err)
+			again = time.After(operationPoll)
+		} else if wait > 0 {
+			again = time.After(wait)
+		}
+		select {
+		case <-changed:
+		case <-again:
+		case <-m.ctx.Done():
+		}
+	}
+}
+
+// stepRollouts takes at most one step. It returns the time until the next one, or 0 if only a change of `sys` requires one.
+func (m *Manager) stepRollouts() (wait time.Duration, err error) {
+	first := m.withDriver(func(*rollout.Driver, base.Instant) {})
+	if first == nil {
+		return 0, nil
+	}
+	inTerm := func(f func(now base.Instant)) { // records that were read in an earlier term may be outdated
+		m.withDriver(func(d *rollout.Driver, now base.Instant) {
+			if d == first {
+				f(now)
+			}
+		})
+	}
+	ctx, cancel := context.WithTimeout(m.ctx, rolloutStepTimeout)
+	defer cancel()
+	r, err := m.read(ctx)
+	if err != nil {
+		return 0, err
+	}
+	state, survey, needed := r.state(), &rolloutSurvey{cluster: &cluster{}}, false
+	inTerm(func(now base.Instant) {
+		first.SetState(now, state)
+		survey.began, needed = now, first.NeedsSurvey(now)
+	})
+	if needed {
+		survey.collect(ctx, m, r)
+	}
+	var step *rollout.Change
+	var timers rollout.Timers
+	inTerm(func(now base.Instant) { step, timers = first.Step(now, m.cfg.UnixMicros(), survey), first.Timers(now) })
+	if step != nil {
+		return rolloutPoll, m.commitStep(r, step)
+	}
+	for _, expired := range timers.Expired {
+		if _, _, err := m.beginRollout(ctx, expired, false); err != nil {
+			m.cfg.Logger.Warn("cannot replace an expired version; trying again", "document", expired.Document, "error", err)
+		}
+	}
+	if timers.Finalize {
+		_, _, err = m.Finalize(ctx, false)
+	}
+	if len(state.Rollouts()) > 0 || len(timers.Expired) > 0 {
+		return max(rolloutPoll, scanPause(m.cfg.Store.Now().Sub(survey.began), uint64(len(survey.ranges)))), err
+	}
+	return timers.Next, err
+}
+
+func (m *Manager) commitStep(r *records, c *rollout.Change) error {
+	var t sysrecords.Txn
+	r.unchanged(&t)
+	r.add(&t, operation.Change{Op: c.Op})
+	if c.Document != nil {
+		t.PutMessage(sysrecords.DocumentKey(c.Document.Name), c.Document)
+	}
+	ctx, cancel := context.WithTimeout(m.ctx, base.RequestTimeout)
+	defer cancel()
+	written, err := t.Commit(ctx, m.cfg.Cluster)
+	if written {
+		m.countEnded(c.Op)
+		m.trace(ctx, r, c.Op)
+		m.cfg.Logger.Info("rollout", "id", c.Op.OpId, "what", operation.Describe(c.Op), "step", c.What)
+		m.cfg.Events.Record(&eventpb.Event{Kind: eventpb.Kind_KIND_ROLLOUT, Message: fmt.Sprintf("operation %d (%s): %s", c.Op.OpId, operation.Describe(c.Op), c.What)})
+	}
+	return err
+}
+
+// withProgress adds to an active rollout what it waits for. That is not stored, but comes with the answers to this node's heartbeats.
+func (m *Manager) withProgress(op *metapb.Operation) *metapb.Operation {
+	if op.Rollout == nil {
+		return op
+	}
+	for _, p := range m.cfg.Targets().GetRollouts() {
+		if p.OpId == op.OpId && p.Generation == op.Generation {
+			op.Waiting = p.Waiting
+		}
+	}
+	return op
+}
+
+// rolloutSurvey implements rollout.Survey. If the survey has failed, no node is safe to stop, but gates still work.
+type rolloutSurvey struct {
+	*cluster
+	began   base.Instant
+	failure string
+}
+
+func (s *rolloutSurvey) collect(ctx context.Context, m *Manager, r *records) {
+	c, err := m.survey(ctx, r)
+	if err != nil {
+		s.failure = "cannot read the state of the ranges: " + err.Error()
+		return
+	}
+	s.cluster = c
+}
+
+// Began implements rollout.Survey.
+func (s *rolloutSurvey) Began() base.Instant { return s.began }
+
+// Unsafe implements rollout.Survey. Only quorums count: the nodes return before anything would be replaced.
+func (s *rolloutSurvey) Unsafe(nodes []uint64, stop bool) string {
+	if s.failure != "" {
+		return s.failure
+	}
+	c := *s.cluster
+	c.ranges = slices.DeleteFunc(slices.Clone(c.ranges), func(r rangeState) bool {
+		return !stop && len(change.Voters(r.RangeDescriptor)) < 3 || !slices.ContainsFunc(r.Replicas, func(p *metapb.Replica) bool { return slices.Contains(nodes, p.NodeId) })
+	})
+	for i := 0; i < len(c.ranges) && !stop; i++ {
+		c.ranges[i].unfit = nil // a leader hands over for new settings only if its successor is fit
+	}
+	for _, f := range allocator.SafeToStop(c.snapshot(), ids(nodes)) {
+		if f.Quorum {
+			return formatFinding(f) + c.absent(nodes, f.Range)
+		}
+	}
+	return ""
+}
+
+// absent names the nodes that a range would lack.
+func (c *cluster) absent(stopped []uint64, id base.RangeID) (text string) {
+	r := &c.ranges[slices.IndexFunc(c.ranges, func(r rangeState) bool { return r.RangeId == uint64(id) })]
+	for _, n := range change.Voters(r.RangeDescriptor) {
+		switch _, silent := c.unreachable[uint64(n)]; {
+		case silent:
+			text += fmt.Sprintf("; %s is down", n)
+		case slices.Contains(r.behind, n):
+			text += fmt.Sprintf("; %s is behind", n)
+		case slices.Contains(r.unfit, n):
+			text += fmt.Sprintf("; %s cannot take over", n)
+		case slices.Contains(stopped, uint64(n)) && (slices.Contains(c.held, uint64(n)) || !c.mayLead(uint64(n))):
+			text += fmt.Sprintf("; %s is reserved or drained", n)
+		}
+	}
+	return text
+}
+
+// Behind implements rollout.Survey.
+func (s *rolloutSurvey) Behind(node uint64) string {
+	for i := range s.ranges {
+		if r := &s.ranges[i]; slices.Contains(r.behind, base.NodeID(node)) && slices.Contains(change.Voters(r.RangeDescriptor), base.NodeID(node)) {
+			return fmt.Sprintf("%s of %s", base.RangeID(r.RangeId), s.name(base.KeyspaceID(r.KeyspaceId)))
+		}
+	}
+	return s.failure
+}
+
+// Leaders implements rollout.Survey.
+func (s *rolloutSurvey) Leaders(node uint64) (n uint64) {
+	for i := range s.ranges {
+		if s.ranges[i].leader == node {
+			n++
+		}
+	}
+	return n
+}
+
+// ShardLeaders implements rollout.Survey.
+func (s *rolloutSurvey) ShardLeaders() []uint64 {
+	nodes := map[uint64]bool{}
+	for i := range s.ranges {
+		if r := &s.ranges[i]; r.Shard != nil {
+			nodes[r.leader] = true
+		}
+	}
+	return slices.Sorted(maps.Keys(nodes))
+}
+
+// Holders implements rollout.Survey.
+func (s *rolloutSurvey) Holders(group string) []uint64 {
+	nodes := map[uint64]bool{}
+	for i := range s.ranges {
+		if r := &s.ranges[i]; r.Shard != nil && r.Shard.Group == group {
+			for _, p := range r.Replicas {
+				nodes[p.NodeId] = true
+			}
+		}
+	}
+	return slices.Sorted(maps.Keys(nodes))
+}

@@ -1,0 +1,132 @@
+package operations
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/liveness"
+	"github.com/cairndb/cairn/meta/policy"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// CheckShardGroup returns an error if the nodes cannot hold a new shard group with the given placement. It first gives
+// nodes that are starting time to join. Nodes that are down count, because they get their copies when they return.
+//
+// It accepts a name that is in use. A database may create its group at each start, and must then learn that it exists.
+func (m *Manager) CheckShardGroup(ctx context.Context, name string, placement *metapb.PlacementPolicy) error {
+	ks := base.KeyspaceID(base.FirstFreeID).AsManaged() // any id of a group will do
+	p := &metapb.PolicyRecord{KeyspaceId: uint64(ks), Placement: placement, ShardGroup: name}
+	if err := policy.Check(p); err != nil {
+		return err
+	}
+	if kv, err := sysrecords.Get(ctx, m.cfg.Cluster, sysrecords.KeyspaceKey(name)); err != nil || kv.ModRevision != 0 {
+		return err
+	}
+	stored, err := sysrecords.Policies(ctx, m.cfg.Cluster)
+	if err != nil {
+		return err
+	}
+	for began := time.Now(); ; {
+		c := &cluster{stored: stored}
+		if c.nodes, err = sysrecords.Nodes(ctx, m.cfg.Cluster); err != nil {
+			return err
+		}
+		for _, n := range c.nodes {
+			if n.State == metapb.NodeState_NODE_STATE_SUSPECT || n.State == metapb.NodeState_NODE_STATE_FAILED {
+				n.State = metapb.NodeState_NODE_STATE_ACTIVE
+			}
+		}
+		_, err = c.checkPolicy(policyScope{keyspace: ks}, p)
+		if err == nil || !m.mayStillJoin(ctx, c.nodes, time.Since(began)) {
+			return err
+		}
+		select {
+		case <-time.After(joinPoll):
+		case <-ctx.Done():
+			return err
+		}
+	}
+}
+
+// mayStillJoin reports whether a request should continue to wait for more nodes. It waits longer for the founders of a
+// new cluster, which are known to be running, but leaves the time to tell the client why it has failed.
+func (m *Manager) mayStillJoin(ctx context.Context, nodes []*metapb.NodeRecord, waited time.Duration) bool {
+	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) < refusalTime {
+		return false
+	}
+	joined := 0
+	for _, n := range nodes {
+		if n.State != metapb.NodeState_NODE_STATE_JOINING {
+			joined++
+		}
+	}
+	return waited < joinPatience || joined < m.cfg.Founders && waited < foundersPatience
+}
+
+// checkAgents requires a storage agent for each copy of a shard.
+func (c *cluster) checkAgents(group string, copies int) error {
+	agents := 0
+	for _, n := range c.nodes {
+		if hasAgent(n, group) && n.State != metapb.NodeState_NODE_STATE_JOINING {
+			agents++
+		}
+	}
+	switch {
+	case agents == 0:
+		return refuse("no node has a storage agent for shard group "+group, "start the database with this group name first")
+	case agents < copies:
+		return refuse(fmt.Sprintf("%d copies need as many nodes with a storage agent for %s, but the cluster has %d", copies, group, agents),
+			fmt.Sprintf("start the database on more nodes, or ask for at most %s", plural(agents, "replica", "replicas")))
+	}
+	return nil
+}
+
+// checkShardTargets returns an error if d is a shard that cannot move to these nodes, or be led by them.
+func checkShardTargets(d *metapb.RangeDescriptor, nodes []*metapb.NodeRecord, targets ...uint64) error {
+	if d.Shard.GetPaused() {
+		return refuse(fmt.Sprintf("%s is paused", base.RangeID(d.RangeId)), fmt.Sprintf("run cairn shard resume %s", base.RangeID(d.RangeId)))
+	}
+	for _, n := range nodes {
+		if d.Shard != nil && slices.Contains(targets, n.NodeId) && !hasAgent(n, d.Shard.Group) {
+			return refuse(fmt.Sprintf("%s has no storage agent for %s", base.NodeID(n.NodeId), d.Shard.Group), "choose a node from cairn shard-group show "+d.Shard.Group)
+		}
+	}
+	return nil
+}
+
+func hasAgent(n *metapb.NodeRecord, group string) bool {
+	return !liveness.IsFinal(n.State) && slices.ContainsFunc(n.Agents, func(a *metapb.StorageAgent) bool { return a.Group == group })
+}
+
+// copiedBytes returns how much the database has already sent to the incomplete copies that an operation waits for. Nodes that do not answer count as 0.
+func (m *Manager) copiedBytes(ctx context.Context, op *metapb.Operation, nodes []*metapb.NodeRecord) uint64 {
+	ctx, cancel := context.WithTimeout(ctx, StatusTimeout)
+	defer cancel()
+	leaves := func(r *metapb.Replica) bool { return slices.Contains(op.Nodes, r.NodeId) }
+	var sum atomic.Uint64
+	var g errgroup.Group
+	g.SetLimit(StatusFanout)
+	for _, n := range nodes {
+		if len(n.Agents) == 0 || n.State != metapb.NodeState_NODE_STATE_ACTIVE && n.State != metapb.NodeState_NODE_STATE_LEAVING {
+			continue
+		}
+		g.Go(func() error {
+			st, err := m.cfg.Cluster.NodeStatus(ctx, base.NodeID(n.NodeId), false)
+			for _, c := range st.GetCopying() {
+				if c.Descriptor_.GetRangeId() == op.RangeId || slices.ContainsFunc(c.Descriptor_.GetReplicas(), leaves) {
+					sum.Add(c.BytesSent)
+				}
+			}
+			return err
+		})
+	}
+	_ = g.Wait() // see above
+	return sum.Load()
+}

@@ -1,0 +1,44 @@
+package operations
+
+import (
+	"context"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/cairndb/cairn/api/rangepb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// sizes returns the approximate sizes in bytes of the ranges in these indexes that these nodes lead, as reported by the nodes. Nodes that do not answer in
+// time are missing.
+func (m *Manager) sizes(ctx context.Context, nodes []uint64, indexes ...base.KeyspaceID) map[uint64]int64 {
+	out := make(map[uint64]int64)
+	var mu sync.Mutex
+	var g errgroup.Group
+	g.SetLimit(StatusFanout)
+	for _, id := range nodes {
+		g.Go(func() error {
+			ctx, cancel := context.WithTimeout(ctx, StatusTimeout)
+			defer cancel()
+			for _, index := range indexes {
+				req := &rangepb.ReportRequest{KeyspaceId: uint64(index)}
+				for more := true; more; {
+					page, err := m.cfg.Cluster.Report(ctx, base.NodeID(id), req)
+					if err != nil {
+						return nil
+					}
+					mu.Lock()
+					for _, r := range page.Ranges {
+						out[r.GetDescriptor_().GetRangeId()] = int64(r.Bytes)
+					}
+					mu.Unlock()
+					req.After, req.Incarnation, more = page.Version, page.Incarnation, page.More
+				}
+			}
+			return nil
+		})
+	}
+	_ = g.Wait() // nodes that fail are missing
+	return out
+}

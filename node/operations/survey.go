@@ -1,0 +1,276 @@
+package operations
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/cairndb/cairn/allocator"
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/change"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/operation"
+	"github.com/cairndb/cairn/meta/scheduler"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// cluster is an approximately consistent view of the cluster, by which requests are checked: stored descriptors, the nodes' reports on their ranges,
+// records and policies.
+type cluster struct {
+	nodes       []*metapb.NodeRecord
+	unreachable map[uint64]string // nodes that do not respond, with the reason
+	health      map[uint64]*metapb.NodeHealth
+	held        []uint64
+	names       map[base.KeyspaceID]string
+	ranges      []rangeState
+	stored      []*metapb.PolicyRecord
+}
+
+// rangeState is the state of a range.
+type rangeState struct {
+	*metapb.RangeDescriptor
+	leader uint64 // 0 if unknown
+	rate   float64
+	bytes  int64
+	behind []base.NodeID
+	unfit  []base.NodeID // copies of a shard that could not take over
+}
+
+// survey collects the state of the cluster. Healthy voters seem to be behind for a moment while a shard is handed over or a range moves, and in a large cluster
+// some always do. So a voter on a reachable node counts as behind only if it is in every sample for catchUpPatience.
+func (m *Manager) survey(ctx context.Context, r *records) (*cluster, error) {
+	c, err := m.sample(ctx, r)
+	for deadline := time.Now().Add(catchUpPatience); err == nil && c.catchingUp() && time.Now().Before(deadline); {
+		select {
+		case <-time.After(catchUpPoll):
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+		earlier := c
+		if c, err = m.sample(ctx, r); err == nil {
+			c.keepCaughtUp(earlier)
+		}
+	}
+	return c, err
+}
+
+// catchingUp reports whether a voter on a reachable node is behind.
+func (c *cluster) catchingUp() bool {
+	for i := range c.ranges {
+		r := &c.ranges[i]
+		for _, p := range r.Replicas {
+			_, silent := c.unreachable[p.NodeId]
+			if !silent && p.Role != metapb.ReplicaRole_REPLICA_ROLE_LEARNER && slices.Contains(r.behind, base.NodeID(p.NodeId)) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// keepCaughtUp counts the replicas that had caught up in an earlier sample as caught up, if their nodes are still reachable.
+func (c *cluster) keepCaughtUp(earlier *cluster) {
+	before := make(map[uint64]*rangeState, len(earlier.ranges))
+	for i := range earlier.ranges {
+		before[earlier.ranges[i].RangeId] = &earlier.ranges[i]
+	}
+	for i := range c.ranges {
+		r := &c.ranges[i]
+		if old := before[r.RangeId]; old != nil {
+			r.behind = slices.DeleteFunc(r.behind, func(n base.NodeID) bool {
+				_, silent := c.unreachable[uint64(n)]
+				return !silent && desc.ReplicaOn(old.RangeDescriptor, n) != nil && !slices.Contains(old.behind, n)
+			})
+		}
+	}
+}
+
+// sample reads the index, and asks all nodes once.
+func (m *Manager) sample(ctx context.Context, r *records) (*cluster, error) {
+	c := &cluster{nodes: r.nodes, unreachable: map[uint64]string{}, health: map[uint64]*metapb.NodeHealth{}, names: map[base.KeyspaceID]string{},
+		held: operation.NodesOnHold(r.ops)}
+	var err error
+	if c.stored, err = sysrecords.Policies(ctx, m.cfg.Cluster); err != nil {
+		return nil, err
+	}
+	all, err := sysrecords.Keyspaces(ctx, m.cfg.Cluster)
+	if err != nil {
+		return nil, err
+	}
+	for _, k := range all {
+		c.names[base.KeyspaceID(k.KeyspaceId)] = k.Name
+	}
+	if err := m.eachRange(ctx, func(d *metapb.RangeDescriptor) bool {
+		c.ranges = append(c.ranges, rangeState{RangeDescriptor: d})
+		return true
+	}); err != nil {
+		return nil, err
+	}
+	m.cfg.Cluster.WantAllHealth(base.HeartbeatTimeout)
+	health, _, _ := m.cfg.Cluster.Health()
+	for _, h := range health {
+		c.health[h.NodeId] = h
+	}
+	st := m.cfg.Status(ctx)
+	var reachable []uint64
+	for _, n := range st.GetNodes() {
+		if n.Reachable {
+			reachable = append(reachable, n.Node.GetNodeId())
+		}
+	}
+	c.addStatus(st, m.sizes(ctx, reachable, base.KeyspaceRoot, base.KeyspaceMeta))
+	return c, ctx.Err()
+}
+
+// addStatus adds the nodes' reports. A range of unknown size gets the mean size.
+func (c *cluster) addStatus(st *clusterpb.StatusResponse, sizes map[uint64]int64) {
+	for _, n := range st.GetNodes() {
+		if !n.Reachable {
+			c.unreachable[n.Node.GetNodeId()] = n.Error
+		}
+	}
+	reports := make(map[uint64]*clusterpb.RangeEntry, len(st.GetRanges()))
+	for _, e := range st.GetRanges() {
+		reports[e.Descriptor_.GetRangeId()] = e
+	}
+	mean := c.meanBytes()
+	for i := range c.ranges {
+		r := &c.ranges[i]
+		if bytes, ok := sizes[r.RangeId]; ok {
+			r.bytes = bytes
+		} else {
+			r.bytes = mean
+		}
+		e := reports[r.RangeId]
+		r.leader, r.rate = e.GetLeaderNode(), e.GetRate()
+		var top uint64
+		for _, p := range e.GetReplicas() {
+			if top = max(top, p.Match); p.Unfit {
+				r.unfit = append(r.unfit, base.NodeID(p.Node))
+			}
+		}
+		for _, p := range r.Replicas {
+			if c.behind(p.NodeId, e, top) {
+				r.behind = append(r.behind, base.NodeID(p.NodeId))
+			}
+		}
+	}
+}
+
+// behind reports whether a node's replica is unreachable or not caught up. If the leader does not report progress, every reachable replica counts as
+// caught up.
+func (c *cluster) behind(node uint64, e *clusterpb.RangeEntry, top uint64) bool {
+	if _, ok := c.unreachable[node]; ok || e == nil {
+		return true
+	}
+	i := slices.IndexFunc(e.Replicas, func(p *clusterpb.ReplicaEntry) bool { return p.Node == node })
+	return i < 0 || !e.Replicas[i].Reachable || e.Replicas[i].Copying || top > e.Replicas[i].Match+change.CaughtUpEntries
+}
+
+// meanBytes returns the mean size of a replica according to the nodes, or 0 if unknown.
+func (c *cluster) meanBytes() int64 {
+	var bytes, replicas uint64
+	for _, h := range c.health {
+		bytes += h.GetLoad().GetBytes()
+		replicas += h.GetLoad().GetReplicas()
+	}
+	return int64(bytes / max(replicas, 1))
+}
+
+// snapshot converts the cluster for the allocator.
+func (c *cluster) snapshot() *allocator.Snapshot {
+	s := allocator.NewSnapshot()
+	s.SetPolicy(scheduler.Policies(c.stored))
+	for _, r := range c.nodes {
+		s.SetNode(c.node(r))
+	}
+	for i := range c.ranges {
+		s.Put(c.ranges[i].forPlanner())
+	}
+	return s
+}
+
+func (r *rangeState) forPlanner() allocator.Range {
+	out := allocator.Range{ID: base.RangeID(r.RangeId), Keyspace: base.KeyspaceID(r.KeyspaceId), Generation: base.Generation(r.Generation),
+		Leader: base.NodeID(r.leader), Bytes: r.bytes, Load: r.rate, Behind: r.behind, Unfit: r.unfit}
+	for _, p := range r.Replicas {
+		out.Replicas = append(out.Replicas, allocator.Replica{Node: base.NodeID(p.NodeId), Role: allocator.Role(max(p.Role, 1) - 1)})
+	}
+	return out
+}
+
+// node converts a node for the allocator. A held node is cordoned.
+func (c *cluster) node(r *metapb.NodeRecord) allocator.Node {
+	h := c.health[r.NodeId]
+	n := allocator.Node{ID: base.NodeID(r.NodeId), Attributes: scheduler.Attributes(r), State: allocator.NodeState(min(max(r.State, 1), metapb.NodeState_NODE_STATE_LEFT) - 1),
+		Cordoned: r.Cordoned || slices.Contains(c.held, r.NodeId), Draining: r.Draining, Slow: h.GetSlow(),
+		DiskBytes: int64(h.GetLoad().GetDiskBytes()), DiskUsed: int64(h.GetLoad().GetDiskUsed())}
+	for _, t := range r.Locality {
+		n.Locality = append(n.Locality, allocator.Tier{Key: t.Key, Value: t.Value})
+	}
+	return n
+}
+
+// name returns the name of a keyspace.
+func (c *cluster) name(ks base.KeyspaceID) string {
+	if n := c.names[ks]; n != "" {
+		return n
+	}
+	return ks.String()
+}
+
+// steps describes what an operation will do.
+func (c *cluster) steps(op *metapb.Operation, marked []*metapb.NodeRecord) (out []string) {
+	replicas, leaders, bytes := 0, 0, int64(0)
+	var now []uint64
+	for i := range c.ranges {
+		r := &c.ranges[i]
+		for _, p := range r.Replicas {
+			if slices.Contains(op.Nodes, p.NodeId) {
+				replicas, bytes = replicas+1, bytes+r.bytes
+			}
+			if r.RangeId == op.RangeId {
+				now = append(now, p.NodeId)
+			}
+		}
+		if slices.Contains(op.Nodes, r.leader) {
+			leaders++
+		}
+	}
+	names := operation.FormatNodes(op.Nodes)
+	switch op.Kind {
+	case metapb.OperationKind_OPERATION_KIND_DRAIN:
+		out = append(out, fmt.Sprintf("place nothing new on %s", names), fmt.Sprintf("transfer %s to other voters", plural(leaders, "leader", "leaders")))
+	case metapb.OperationKind_OPERATION_KIND_DECOMMISSION:
+		out = append(out, fmt.Sprintf("mark %s as leaving", names), fmt.Sprintf("move about %d MiB in %s to other nodes", bytes>>20, plural(replicas, "replica", "replicas")),
+			fmt.Sprintf("remove %s from the cluster", names))
+	case metapb.OperationKind_OPERATION_KIND_RELOCATE:
+		for _, id := range op.Voters {
+			if !slices.Contains(now, id) {
+				out = append(out, fmt.Sprintf("add a replica on %s", base.NodeID(id)))
+			}
+		}
+		for _, id := range now {
+			if !slices.Contains(op.Voters, id) {
+				out = append(out, fmt.Sprintf("remove the replica on %s", base.NodeID(id)))
+			}
+		}
+		if op.Leader != 0 {
+			out = append(out, fmt.Sprintf("transfer leadership to %s", base.NodeID(op.Leader)))
+		}
+	}
+	if len(marked) == 0 && len(out) > 0 && op.Kind != metapb.OperationKind_OPERATION_KIND_RELOCATE {
+		out[0] = fmt.Sprintf("%s already marked", names)
+	}
+	return out
+}
+
+func plural(n int, one, more string) string {
+	if n == 1 {
+		return "1 " + one
+	}
+	return fmt.Sprintf("%d %s", n, more)
+}

@@ -1,0 +1,162 @@
+package operations
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cairndb/cairn/allocator"
+	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/desc"
+	"github.com/cairndb/cairn/meta/scheduler"
+)
+
+// WhatIf runs the planner on a copy of the cluster in which the request's assumptions hold. Questions are answered one at a time.
+func (m *Manager) WhatIf(ctx context.Context, req *clusterpb.WhatIfRequest) (*clusterpb.WhatIfResponse, error) {
+	select {
+	case m.forecasting <- struct{}{}:
+		defer func() { <-m.forecasting }()
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+	r, err := m.read(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, id := range slices.Concat(req.Stopped, req.Drained, req.Decommissioned) {
+		if _, err := r.node(id); err != nil {
+			return nil, err
+		}
+	}
+	c, err := m.survey(ctx, r)
+	if err != nil {
+		return nil, err
+	}
+	policy, err := m.assumedPolicy(ctx, c, req)
+	if err != nil {
+		return nil, err
+	}
+	s := c.assume(req, policy, r.ops)
+	if req.RangeId == 0 {
+		deadline := time.Now().Add(forecastTime)
+		resp := c.forecast(s, func() bool { return ctx.Err() == nil && time.Now().Before(deadline) })
+		resp.RiskBefore = c.assume(&clusterpb.WhatIfRequest{}, policy, r.ops).Risk()
+		return resp, nil
+	}
+	i := slices.IndexFunc(c.ranges, func(r rangeState) bool { return r.RangeId == req.RangeId })
+	if i < 0 {
+		return nil, noRange(base.RangeID(req.RangeId))
+	}
+	return &clusterpb.WhatIfResponse{Explanation: scheduler.Explain(s, c.ranges[i].RangeDescriptor, base.NodeID(req.FromNode))}, nil
+}
+
+// assumedPolicy returns the effective policy with the request's placement. Unlike SetPolicy it accepts one that the nodes cannot satisfy.
+func (m *Manager) assumedPolicy(ctx context.Context, c *cluster, req *clusterpb.WhatIfRequest) (allocator.Policy, error) {
+	if req.Placement == nil {
+		return scheduler.Policies(c.stored), nil
+	}
+	scope, err := m.scope(ctx, req.Keyspace, req.Shard)
+	if err != nil {
+		return allocator.Policy{}, err
+	}
+	old := scope.stored(c.stored)
+	set, err := scope.replace(old, &metapb.PolicyRecord{Placement: req.Placement, Cluster: old.Cluster})
+	if err != nil {
+		return allocator.Policy{}, err
+	}
+	policy := c.policyWith(set)
+	if err := policy.Validate(); err != nil {
+		return policy, &base.Refused{For: base.RefusedMalformed, Reason: c.keyspacesIn(err.Error()), Instead: "see cairn policy set --help"}
+	}
+	return policy, nil
+}
+
+// assume returns the cluster as the planner would see it.
+func (c *cluster) assume(req *clusterpb.WhatIfRequest, policy allocator.Policy, ops []*metapb.Operation) *allocator.Snapshot {
+	s := allocator.NewSnapshot()
+	s.SetPolicy(policy)
+	for _, n := range scheduler.PlannerNodes(c.nodes, slices.Collect(maps.Values(c.health)), ops) {
+		id := uint64(n.ID)
+		n.Overloaded, n.Draining = "", n.Draining || slices.Contains(req.Drained, id) // an overload only delays moves
+		if slices.Contains(req.Stopped, id) {
+			n.State = allocator.Failed
+		} else if slices.Contains(req.Decommissioned, id) && n.State == allocator.Active {
+			n.State = allocator.Leaving
+		}
+		s.SetNode(n)
+	}
+	for i := range c.ranges {
+		from := &c.ranges[i]
+		r := from.forPlanner()
+		if slices.Contains(req.Stopped, from.leader) {
+			r.Leader = 0
+		}
+		if from.Shard.GetPaused() {
+			r.Busy = desc.ShardPaused
+		}
+		if from.Shard != nil && r.Bytes < scheduler.ReserveSmallBytes {
+			r.Bytes = 0 // as in the scheduler
+		}
+		s.Put(r)
+	}
+	return s
+}
+
+func (c *cluster) forecast(s *allocator.Snapshot, more func() bool) *clusterpb.WhatIfResponse {
+	outcomes, finished := allocator.Forecast(s, more)
+	resp := &clusterpb.WhatIfResponse{Incomplete: !finished, RiskAfter: s.Risk()}
+	descriptors, replicas, leaders := map[base.RangeID]*metapb.RangeDescriptor{}, map[uint64]uint64{}, map[uint64]uint64{}
+	for _, r := range c.ranges {
+		descriptors[base.RangeID(r.RangeId)] = r.RangeDescriptor
+		leaders[r.leader]++
+		for _, p := range r.Replicas {
+			replicas[p.NodeId]++
+		}
+	}
+	for _, n := range s.Nodes() {
+		if id, then := uint64(n.ID), s.Holding(n.ID); n.State != allocator.Left {
+			resp.Nodes = append(resp.Nodes, &clusterpb.NodeForecast{NodeId: id, ReplicasBefore: replicas[id], ReplicasAfter: uint64(then.Replicas),
+				LeadersBefore: leaders[id], LeadersAfter: uint64(then.Leaders)})
+		}
+	}
+	for _, o := range outcomes {
+		f := &clusterpb.RangeForecast{RangeId: uint64(o.After.ID), Keyspace: c.name(o.After.Keyspace), Leader: uint64(o.After.Leader),
+			Adds: onlyIn(o.After, o.Before), Removes: onlyIn(o.Before, o.After), Unavailable: o.Unavailable, Blocked: o.Blocked}
+		if d := descriptors[o.After.ID]; d.Shard != nil {
+			f.Shard = proto.Uint32(desc.ShardNumber(d))
+		}
+		if o.Unavailable {
+			resp.Unavailable++
+		} else if o.Blocked != "" {
+			resp.Blocked++
+		}
+		resp.Moves, resp.Bytes = resp.Moves+uint64(len(f.Adds)), resp.Bytes+uint64(len(f.Adds))*uint64(o.After.Bytes)
+		resp.Ranges = append(resp.Ranges, f)
+	}
+	slices.SortStableFunc(resp.Ranges, func(a, b *clusterpb.RangeForecast) int { return cmp.Compare(severity(b), severity(a)) })
+	resp.Ranges = resp.Ranges[:min(len(resp.Ranges), forecastRanges)]
+	return resp
+}
+
+func severity(f *clusterpb.RangeForecast) int {
+	if f.Unavailable {
+		return 2
+	}
+	return min(len(f.Blocked), 1)
+}
+
+// onlyIn returns the nodes that have a replica in a, but none in b.
+func onlyIn(a, b allocator.Range) (nodes []uint64) {
+	for _, p := range a.Replicas {
+		if !slices.ContainsFunc(b.Replicas, func(q allocator.Replica) bool { return q.Node == p.Node }) {
+			nodes = append(nodes, uint64(p.Node))
+		}
+	}
+	return nodes
+}

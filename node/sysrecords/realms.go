@@ -1,0 +1,44 @@
+package sysrecords
+
+import (
+	"context"
+	"encoding/binary"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"github.com/cairndb/cairn/api/accesspb"
+	"github.com/cairndb/cairn/internal/base"
+)
+
+// realmPrefix is the prefix of the users and roles of each keyspace: ~realm/<keyspace id>.
+const realmPrefix = SecretPrefix + "realm/"
+
+// extensionsPrefix is the prefix of the login tokens in use on each node: ~logins/<node id>.
+const extensionsPrefix = SecretPrefix + "logins/"
+
+// RealmKey returns the key of a keyspace's accesspb.Realm. Keyspace 0 stands for the cluster.
+func RealmKey(ks base.KeyspaceID) []byte {
+	return binary.BigEndian.AppendUint64([]byte(realmPrefix), uint64(ks))
+}
+
+// RealmsChanged returns the key that every change of a realm writes, so that one small read finds out about all. It has no value.
+func RealmsChanged() []byte { return []byte(SecretPrefix + "realms-changed") }
+
+// Realms returns all realms, sorted by keyspace, and the revision at which they were read.
+func Realms(ctx context.Context, r Reader) ([]*accesspb.Realm, int64, error) {
+	start, end := span(realmPrefix)
+	resp, err := r.Range(ctx, base.KeyspaceSys, &pb.RangeRequest{Key: start, RangeEnd: end})
+	if err != nil {
+		return nil, 0, err
+	}
+	realms, err := DecodeAll[accesspb.Realm](resp.Kvs)
+	return realms, resp.Header.GetRevision(), err
+}
+
+// TokenExtensionsKey returns the key of a node's accesspb.TokenExtensions.
+func TokenExtensionsKey(node base.NodeID) []byte {
+	return binary.BigEndian.AppendUint64([]byte(extensionsPrefix), uint64(node))
+}
+
+// TokenExtensionsSpan returns the span of the token extensions of all nodes.
+func TokenExtensionsSpan() (start, end []byte) { return span(extensionsPrefix) }
