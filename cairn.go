@@ -57,7 +57,7 @@ type Config struct {
 	// node only joins.
 	BootstrapExpect int
 	// Token lets the node join or create a secure cluster. The first nodes share one from cairn token create --bootstrap; later ones get theirs from cairn
-	// token create. A new node that other machines can reach is secure, and needs a token unless it is alone. See docs/security.md.
+	// token create. A new node that other machines can reach is secure, and needs a token unless it is alone. See docs/how-to/security.md.
 	Token string
 	// Insecure accepts connections without TLS: anyone who can reach the node can do everything.
 	Insecure bool
@@ -96,7 +96,7 @@ type Config struct {
 	WatchProgressInterval time.Duration
 	// UnsafeTesting lets anyone who can reach the node inject disk and clock faults. Use it only in tests.
 	UnsafeTesting bool
-	// OTLPEndpoint is the URL of an OpenTelemetry collector that gets the node's traces over HTTP. Default: no traces. See docs/monitoring.md.
+	// OTLPEndpoint is the URL of an OpenTelemetry collector that gets the node's traces over HTTP. Default: no traces. See docs/how-to/monitoring.md.
 	OTLPEndpoint string
 	// Logger receives the node's log, including why Start is waiting. Default: none. The node never waits for it: it
 	// queues the records, and drops the oldest if the logger does not keep up. Stop, and an error on Fatal, wait up to

@@ -3,5 +3,5 @@
 // faults.
 //
 // Workloads generate requests. Each checker tests one property of a finished history, some with porcupine and the model in package models.
-// docs/TESTING.md describes how to add a workload or a checker.
+// docs/contributing/testing.md describes how to add a workload or a checker.
 package linearizability

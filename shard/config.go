@@ -39,7 +39,7 @@ var ErrBusy = errors.New("the database cannot be configured now")
 // Configurable is an optional interface of a Storage that takes its settings from Cairn. Cairn makes one call at a time.
 type Configurable interface {
 	// Configure puts all settings in force, or none of them and returns the reason, which fails the rollout. It must also fail for a feature that it does not know.
-	// Cairn calls it after each start, so the database need not store the settings, unless its agent may start or lead without them (docs/agents.md).
+	// Cairn calls it after each start, so the database need not store the settings, unless its agent may start or lead without them (docs/how-to/agents.md).
 	// It may take 30 seconds.
 	Configure(ctx context.Context, c Config) error
 	// Verify compares the running database with c, and changes nothing. Cairn calls it every 10 seconds, and every second during a rollout. A version is in force

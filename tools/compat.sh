@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks the promises of docs/compatibility.md against the last release. The arguments are the command that runs buf.
+# Checks the promises of docs/reference/compatibility.md against the last release. The arguments are the command that runs buf.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export CGO_ENABLED=0 GOFLAGS="${GOFLAGS:-} -trimpath -buildvcs=false"

@@ -20,7 +20,7 @@ import (
 	"google.golang.org/grpc/backoff"
 )
 
-// TestClientsContinueFromEtcdToCairnAndBack follows docs/replace-etcd.md under one client, with a writer, a watch, the owner of a lock and a waiter.
+// TestClientsContinueFromEtcdToCairnAndBack follows docs/how-to/replace-etcd.md under one client, with a writer, a watch, the owner of a lock and a waiter.
 func TestClientsContinueFromEtcdToCairnAndBack(t *testing.T) {
 	t.Parallel()
 	restoreTool, err := exec.LookPath("etcdutl")

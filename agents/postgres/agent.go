@@ -1,7 +1,7 @@
 // Package postgres lets Cairn manage PostgreSQL 15 and later. Each shard is one PostgreSQL cluster, and each of its copies is a server on another node.
 //
 // Agent implements shard.Storage with PostgreSQL's own means: streaming replication with a quorum of synchronous standbys, promotion, pg_rewind and
-// pg_basebackup. docs/postgres.md is the tutorial, and docs/rfc/0011-postgres.md has the argument for its safety. The binary is cmd/cairn-postgres.
+// pg_basebackup. docs/tutorials/postgres.md is the tutorial, and docs/rfc/0011-postgres.md has the argument for its safety. The binary is cmd/cairn-postgres.
 //
 // In this package, the Epoch of a shard.Position is a PostgreSQL timeline (shard.Copy.History), and its Offset is an LSN. Do not compare it with
 // shard.Copy.Epoch, which is Cairn's epoch.

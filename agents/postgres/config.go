@@ -20,7 +20,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// Config is the agent's configuration file. docs/postgres-reference.md describes it for operators.
+// Config is the agent's configuration file. docs/reference/postgres.md describes it for operators.
 type Config struct {
 	Group     string `yaml:"group"`     // default: pg
 	Directory string `yaml:"directory"` // for the agent's files, and the servers' data

@@ -43,7 +43,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Agent is served by the database on a Unix socket, and called by the Cairn node of the same machine. docs/agents.md has the rules of the protocol.
+// Agent is served by the database on a Unix socket, and called by the Cairn node of the same machine. docs/how-to/agents.md has the rules of the protocol.
 // shard.Storage documents the calls from Fence to Status. Times are readings of CLOCK_BOOTTIME in nanoseconds.
 type AgentClient interface {
 	// Attach starts a session, and ends all rights and calls of the previous one. All other calls name their session in the header cairn-session.
@@ -251,7 +251,7 @@ func (c *agentClient) Verify(ctx context.Context, in *VerifyRequest, opts ...grp
 // All implementations must embed UnimplementedAgentServer
 // for forward compatibility.
 //
-// Agent is served by the database on a Unix socket, and called by the Cairn node of the same machine. docs/agents.md has the rules of the protocol.
+// Agent is served by the database on a Unix socket, and called by the Cairn node of the same machine. docs/how-to/agents.md has the rules of the protocol.
 // shard.Storage documents the calls from Fence to Status. Times are readings of CLOCK_BOOTTIME in nanoseconds.
 type AgentServer interface {
 	// Attach starts a session, and ends all rights and calls of the previous one. All other calls name their session in the header cairn-session.

@@ -1,4 +1,4 @@
-// Command cairn-etcd runs the etcd servers that the Cairn node of this machine asks for. See docs/etcd-agent.md.
+// Command cairn-etcd runs the etcd servers that the Cairn node of this machine asks for. See docs/how-to/etcd-agent.md.
 package main
 
 import (

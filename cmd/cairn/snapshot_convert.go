@@ -22,7 +22,7 @@ func newSnapshotConvert(e env) *cobra.Command {
 FILE may also be member/snap/db in the data directory of a stopped etcd.
 
 Keys keep their history, revisions and leases, so watches and sessions continue. Users and roles are not converted. The command holds all
-data in memory. docs/replace-etcd.md has the whole procedure.`,
+data in memory. docs/how-to/replace-etcd.md has the whole procedure.`,
 		Example: `  cairn snapshot convert /var/lib/etcd/member/snap/db cairn.snap
   cairn snapshot convert /backup/monday.snap etcd.db --keyspace shards`,
 		Args:              cobra.ExactArgs(2),

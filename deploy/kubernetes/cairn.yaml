@@ -1,4 +1,4 @@
-# A secure cluster of three nodes. It needs the secret cairn-token, and the image in your registry: see docs/install.md.
+# A secure cluster of three nodes. It needs the secret cairn-token, and the image in your registry: see docs/how-to/install.md.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

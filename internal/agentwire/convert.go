@@ -1,5 +1,5 @@
 // Package agentwire contains what both ends of the agent protocol share: its constants, the encoding of the types of package shard, and the table of rights.
-// docs/agents.md describes the protocol.
+// docs/how-to/agents.md describes the protocol.
 package agentwire
 
 import (

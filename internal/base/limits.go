@@ -13,7 +13,7 @@ const (
 	// SplitBytes is the size on disk above which a range splits: small enough to be sent to another node within seconds, large enough that a node has
 	// thousands of ranges and not millions.
 	SplitBytes = 64 << 20
-	// SplitQPS is the request rate above which a range splits: a quarter of the puts that one range achieved on two cores (docs/performance.md).
+	// SplitQPS is the request rate above which a range splits: a quarter of the puts that one range achieved on two cores (docs/explanation/performance.md).
 	// Below that, a second log gains nothing.
 	SplitQPS = 2500
 

@@ -10,7 +10,7 @@ import (
 
 // Files that rules refer to by name.
 const (
-	architecture = "docs/ARCHITECTURE.md"
+	architecture = "docs/explanation/architecture.md"
 	dependencies = "docs/dependencies.md"
 	limits       = "internal/base/limits.go"
 )

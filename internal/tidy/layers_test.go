@@ -8,7 +8,7 @@ import (
 	"strings"
 )
 
-// layers is the table of layers in docs/ARCHITECTURE.md, lowest layer first. A package imports only packages of lower layers. All packages below one
+// layers is the table of layers in docs/explanation/architecture.md, lowest layer first. A package imports only packages of lower layers. All packages below one
 // entry count as one unit; the longest matching entry applies.
 var layers = []struct {
 	layer    int
@@ -120,7 +120,7 @@ func ruleLayers(t *tree) (found []finding) {
 	for _, s := range t.source {
 		layer, entry, sees := layerOf(s.dir)
 		if layer < 0 {
-			found = append(found, t.at(s.ast.Package, "%s has no layer: add it to internal/tidy/layers_test.go and docs/ARCHITECTURE.md", s.dir))
+			found = append(found, t.at(s.ast.Package, "%s has no layer: add it to internal/tidy/layers_test.go and docs/explanation/architecture.md", s.dir))
 			continue
 		}
 		s.imports(func(p string, spec *ast.ImportSpec) {
@@ -143,7 +143,7 @@ func ruleLayers(t *tree) (found []finding) {
 	return found
 }
 
-// layerRow matches a row of the table in docs/ARCHITECTURE.md. Its packages are separated by commas.
+// layerRow matches a row of the table in docs/explanation/architecture.md. Its packages are separated by commas.
 var layerRow = regexp.MustCompile(`^\| L([0-9]+) \| ([^|]+) \|`)
 
 // ruleLayerTable: the table in the documentation matches the enforced one.

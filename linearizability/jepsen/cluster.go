@@ -33,7 +33,7 @@ type Config struct {
 	Flaw     Flaw
 	// BusyAdmin adds an administrator who locks catalogs and makes mistakes. Database must be Postgres.
 	BusyAdmin bool
-	// Endurance makes Run an endurance run: see docs/endurance.md. Database must be Agent or empty.
+	// Endurance makes Run an endurance run: see docs/contributing/endurance.md. Database must be Agent or empty.
 	Endurance bool
 	// Secure makes the nodes use TLS, and admit new nodes only with a token.
 	Secure bool

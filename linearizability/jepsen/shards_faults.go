@@ -120,7 +120,7 @@ func replaceDisk(_ context.Context, c *Cluster, r *base.Rand) (string, func(cont
 }
 
 // restoreDatabase backs up a database, lets it acknowledge more writes, and restarts it on the backup. Before the restart each shard has to accept a
-// write: old data is safe only if all other voters have what it forgot (see docs/agents.md).
+// write: old data is safe only if all other voters have what it forgot (see docs/how-to/agents.md).
 func restoreDatabase(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	n := c.Nodes[c.busiest(drawNodes(c, r, c.Len()))]
 	db, dir := n.database(), n.databaseDir()

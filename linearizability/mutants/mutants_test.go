@@ -96,7 +96,7 @@ func rewritePatch(t *testing.T, file, text string) {
 func TestReadmeListsAllMutants(t *testing.T) {
 	root, all := load(t)
 	var b strings.Builder
-	b.WriteString("# Planted bugs\n\nEach patch plants one bug. [Testing](../../docs/TESTING.md#planted-bugs) explains how they are used. `go test . -rewrite` writes this file.\n")
+	b.WriteString("# Planted bugs\n\nEach patch plants one bug. [Testing](../../docs/contributing/testing.md#planted-bugs) explains how they are used. `go test . -rewrite` writes this file.\n")
 	slices.SortStableFunc(all, func(a, b *Mutant) int { return strings.Compare(a.Reproduces, b.Reproduces) })
 	for i, m := range all {
 		if i == 0 || all[i-1].Reproduces != m.Reproduces {

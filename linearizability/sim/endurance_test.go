@@ -32,7 +32,7 @@ const (
 	survivors = 3
 )
 
-// TestEndurance repeats a day of churn, and checks that no kind of key on disk, and no map or slice in memory, keeps growing. See docs/endurance.md.
+// TestEndurance repeats a day of churn, and checks that no kind of key on disk, and no map or slice in memory, keeps growing. See docs/contributing/endurance.md.
 func TestEndurance(t *testing.T) {
 	days := *enduranceDays
 	w := newWorld(&Plan{

@@ -10,7 +10,7 @@ import (
 	"github.com/cairndb/cairn/meta/leadership"
 )
 
-// The guarantees of docs/life-of-a-shard.md.
+// The guarantees of docs/explanation/life-of-a-shard.md.
 const (
 	ruleOneLeader = "G1: one copy of a shard serves"
 	ruleNoLoss    = "G2: a shard's leader has all acknowledged writes"

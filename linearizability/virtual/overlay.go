@@ -15,7 +15,7 @@ import (
 	"github.com/cairndb/cairn/linearizability/mutants"
 )
 
-// supportedGo is the release of Go for which the overlay was reviewed. docs/virtual-clusters.md lists the steps of a
+// supportedGo is the release of Go for which the overlay was reviewed. docs/contributing/virtual-clusters.md lists the steps of a
 // review.
 const supportedGo = "go1.26"
 
@@ -186,7 +186,7 @@ func Build(ctx context.Context, root, dir string, planted map[string]string, arg
 
 // patchGo changes the standard library in src.
 func (s sources) patchGo(version, src string) error {
-	const advice = "install " + supportedGo + ", or review the overlay as described in docs/virtual-clusters.md"
+	const advice = "install " + supportedGo + ", or review the overlay as described in docs/contributing/virtual-clusters.md"
 	if version != supportedGo && !strings.HasPrefix(version, supportedGo+".") {
 		return fmt.Errorf("virtual time does not support %s: %s", version, advice)
 	}

@@ -1,7 +1,7 @@
 // Package merge merges two neighbouring ranges, or ends a merge that another node began. A Run is a stepped value: Next returns what to do, the driver does it and reports
 // the result, until Next returns Done. The node and the simulator drive the same code.
 //
-// docs/life-of-a-split.md explains the steps, and why no crash leaves a gap or an overlap. In short: Begin freezes the right range, lets its nodes confirm that they have all of it on
+// docs/explanation/life-of-a-split.md explains the steps, and why no crash leaves a gap or an overlap. In short: Begin freezes the right range, lets its nodes confirm that they have all of it on
 // disk, and lets the left range subsume it. If that fails, the left range's log records that the merge is abandoned, and only then does the right range unfreeze. Resume ends
 // the merge of a range that stays frozen after its driver died. Finish lets the left range change again, once most replicas of the right range are gone.
 //

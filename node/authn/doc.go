@@ -1,4 +1,4 @@
-// Package authn establishes who is at the other end of a connection (docs/security.md, docs/rfc/0013-security.md). Package auth decides what that
+// Package authn establishes who is at the other end of a connection (docs/how-to/security.md, docs/rfc/0013-security.md). Package auth decides what that
 // caller may do.
 //
 // Credentials is the local half. It exists from the start of a node, holds its keys, and secures the connections that the node accepts (accept.go)

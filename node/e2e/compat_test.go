@@ -21,7 +21,7 @@ import (
 	"github.com/cairndb/cairn/client"
 )
 
-// The tests of this file check the promises of docs/compatibility.md.
+// The tests of this file check the promises of docs/reference/compatibility.md.
 var released = flag.String("released", "", "`directory` with the source of the last release, and its binaries in bin")
 
 func releasedFile(t *testing.T, path string) string {

@@ -8,7 +8,7 @@ import (
 	"github.com/cairndb/cairn/api/lockpb"
 )
 
-// lockService implements etcd's Lock service. Its responses include the fencing token (docs/fencing.md).
+// lockService implements etcd's Lock service. Its responses include the fencing token (docs/explanation/fencing.md).
 type lockService struct {
 	lockpb.UnimplementedLockServer
 	queueService

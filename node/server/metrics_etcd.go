@@ -2,7 +2,7 @@ package server
 
 import "strconv"
 
-// etcd sends the series that dashboards and alerts for etcd use, if they have a meaning here. docs/etcd-metrics.md lists them, and those without a
+// etcd sends the series that dashboards and alerts for etcd use, if they have a meaning here. docs/reference/etcd-metrics.md lists them, and those without a
 // counterpart.
 func (s *sink) etcd(m *Member) {
 	s.gauge("etcd_server_id", "Always 1; the label is the member id of this node.", 1, "server_id", strconv.FormatUint(uint64(m.Node), 16))

@@ -19,7 +19,7 @@ var mixinMetrics = []string{
 	"etcd_debugging_mvcc_db_total_size_in_bytes", // in the dashboard of etcd 3.4
 }
 
-// TestEtcdMetrics compares the served metrics with docs/etcd-metrics.md, and with those that etcd's alerts and dashboard use.
+// TestEtcdMetrics compares the served metrics with docs/reference/etcd-metrics.md, and with those that etcd's alerts and dashboard use.
 func TestEtcdMetrics(t *testing.T) {
 	var served []string
 	for _, m := range regexp.MustCompile(`(?m)^# TYPE (\S+)`).FindAllStringSubmatch(scrape(t, testReading), -1) {
@@ -30,30 +30,30 @@ func TestEtcdMetrics(t *testing.T) {
 			t.Errorf("%s is not served, but etcd's alerts and dashboard use it", name)
 		}
 	}
-	page, err := os.ReadFile("../../docs/etcd-metrics.md")
+	page, err := os.ReadFile("../../docs/reference/etcd-metrics.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	yes, no, ok := strings.Cut(string(page), "\n## Not served\n")
 	if !ok {
-		t.Fatal("docs/etcd-metrics.md has no section \"Not served\"")
+		t.Fatal("docs/reference/etcd-metrics.md has no section \"Not served\"")
 	}
 	row := regexp.MustCompile("(?m)^\\| `([a-z_]+)` \\|")
 	listed := map[string]bool{}
 	for _, m := range row.FindAllStringSubmatch(yes, -1) {
 		listed[m[1]] = true
 		if !slices.Contains(served, m[1]) {
-			t.Errorf("docs/etcd-metrics.md lists %s, which is not served", m[1])
+			t.Errorf("docs/reference/etcd-metrics.md lists %s, which is not served", m[1])
 		}
 	}
 	for _, m := range row.FindAllStringSubmatch(no, -1) {
 		if slices.Contains(served, m[1]) {
-			t.Errorf("docs/etcd-metrics.md lists %s as not served, but it is", m[1])
+			t.Errorf("docs/reference/etcd-metrics.md lists %s as not served, but it is", m[1])
 		}
 	}
 	for _, name := range served {
 		if (strings.HasPrefix(name, "etcd_") || strings.HasPrefix(name, "grpc_")) && !listed[name] {
-			t.Errorf("%s is missing in docs/etcd-metrics.md", name)
+			t.Errorf("%s is missing in docs/reference/etcd-metrics.md", name)
 		}
 	}
 }

@@ -24,7 +24,7 @@ import (
 	"github.com/cairndb/cairn/shard"
 )
 
-// agent is the node's client of a storage agent, and implements shard.Storage by calls over its Unix socket. docs/agents.md describes the protocol, and
+// agent is the node's client of a storage agent, and implements shard.Storage by calls over its Unix socket. docs/how-to/agents.md describes the protocol, and
 // meta/lending decides what the agent may serve.
 type agent struct {
 	group   *Group

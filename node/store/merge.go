@@ -17,7 +17,7 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// This file carries out merges on this node (docs/life-of-a-split.md). The batch that applies a merge also contains the tombstone of the right
+// This file carries out merges on this node (docs/explanation/life-of-a-split.md). The batch that applies a merge also contains the tombstone of the right
 // range's replica. All of the right range's keys are here: before the merge was proposed, this node confirmed that it has them on disk (Confirm).
 
 const MergedTombstone = raftgroup.MergedTombstone

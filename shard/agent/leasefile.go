@@ -13,7 +13,7 @@ import (
 	"github.com/cairndb/cairn/internal/agentwire"
 )
 
-// leaseFile keeps the rights in shared memory, where other processes of the database can read them. docs/agents.md has the layout. Its lock excludes a second
+// leaseFile keeps the rights in shared memory, where other processes of the database can read them. docs/how-to/agents.md has the layout. Its lock excludes a second
 // agent.
 type leaseFile struct {
 	file   *os.File

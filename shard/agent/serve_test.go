@@ -118,7 +118,7 @@ func (n *node) want(code codes.Code, err error) {
 	}
 }
 
-// leads checks Copy.Leads, and the lease file as docs/agents.md describes it.
+// leads checks Copy.Leads, and the lease file as docs/how-to/agents.md describes it.
 func (n *node) leads(want bool) {
 	n.t.Helper()
 	raw, err := os.ReadFile(n.socket + ".lease")

@@ -13,7 +13,7 @@ notes=$(awk '/^## /{on = $2 == "Unreleased"; next} on && (NF || seen++)' CHANGEL
 grep -q '^- ' <<<"$notes" || fail "describe the changes under Unreleased in CHANGELOG.md"
 
 sed -i "s/^const Release = .*/const Release = \"$version\"/" internal/base/version.go
-sed -i -E "s/(cairn[:_])[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?/\1$version/g" deploy/kubernetes/cairn.yaml docs/install.md
+sed -i -E "s/(cairn[:_])[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?/\1$version/g" deploy/kubernetes/cairn.yaml docs/how-to/install.md
 sed -i "s/^## Unreleased$/&\n\n## $version - $(date -u +%F)/" CHANGELOG.md
 git commit --quiet --all --message "release: $version"
 git tag --cleanup=whitespace --annotate "v$version" --message "Cairn $version" --message "$notes"

@@ -174,7 +174,7 @@ func TestStatefulSet(t *testing.T) {
 		await(t, func() error { return p.probe(c.ReadinessProbe) })
 	}
 
-	// A client gets its certificate as in docs/install.md, and connects to the name of the service.
+	// A client gets its certificate as in docs/how-to/install.md, and connects to the name of the service.
 	await(t, func() error {
 		add := pods[0].exec("cairn", "user", "add", "app", "--role", "readwrite", "--out", "-")
 		archive, err := output(add)

@@ -1,7 +1,7 @@
 /*
  * cairn: lets a PostgreSQL primary serve clients only while it holds its lease.
  *
- * The agent keeps the lease in a mapped file (docs/agents.md). This module checks it at login, around each statement and before each commit, so
+ * The agent keeps the lease in a mapped file (docs/how-to/agents.md). This module checks it at login, around each statement and before each commit, so
  * a primary that was paused or cut off stops even if its agent cannot act.
  * It also keeps a commit invisible until the standbys have it, and refuses a tablespace that would stop a standby.
  */
