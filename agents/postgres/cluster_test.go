@@ -3,6 +3,7 @@
 package postgres_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"flag"
@@ -110,9 +111,9 @@ func newCluster(t *testing.T, n int) *cluster {
 			if log := m.read("pg/agent.log"); strings.Contains(log, "DATA RACE") || strings.Contains(log, "panic: ") {
 				t.Errorf("the agent of %s has failed:\n%s", m.name, log)
 			}
-			if t.Failed() {
-				t.Logf("%s:\n%s\n%s\n%s", m.name, tail(m.read("cairn.log"), 5), tail(m.read("pg/agent.log"), 30), tail(m.read("old/log")+m.read("pg/0/server.log"), 20))
-			}
+		}
+		if t.Failed() {
+			c.keepLogs()
 		}
 		c.must(os.RemoveAll(dir))
 	})
@@ -120,6 +121,19 @@ func newCluster(t *testing.T, n int) *cluster {
 		c.add()
 	}
 	return c
+}
+
+// keepLogs writes the logs of all machines to a file. In the test's output, they would bury the reason of the failure.
+func (c *cluster) keepLogs() {
+	var logs bytes.Buffer
+	for _, m := range c.machines {
+		for _, name := range []string{"cairn.log", "pg/agent.log", "old/log", "pg/0/server.log"} {
+			fmt.Fprintf(&logs, "== %s: %s\n%s\n", m.name, name, m.read(name))
+		}
+	}
+	path, err := filepath.Abs(filepath.Join("../../out/servers", c.Name()+".log"))
+	c.must(errors.Join(err, os.MkdirAll(filepath.Dir(path), 0o755), os.WriteFile(path, logs.Bytes(), 0o644)))
+	c.Log("the logs are in", path)
 }
 
 // startCluster returns three machines with one shard, whose table t is empty.

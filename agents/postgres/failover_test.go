@@ -9,6 +9,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -75,6 +76,36 @@ func TestHandOverAndFailover(t *testing.T) {
 			t.Errorf("the password appears in the logs, settings or processes of %s", m.name)
 		}
 	}
+}
+
+// A clone reconnects under another name when it is complete. A load balancer must not see it come, go and come again.
+func TestNewStandbyStaysHealthy(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3)
+	for _, m := range c.machines {
+		m.start()
+	}
+	c.create()
+	const watchFor = 2 * time.Second // many samples of the agent
+	var watchers sync.WaitGroup
+	for _, m := range c.machines {
+		watchers.Go(func() {
+			passed, deadline := false, time.Now().Add(patience)
+			for ; time.Now().Before(deadline); <-time.After(5 * time.Millisecond) {
+				body, err := m.get("/health")
+				if err == nil && !passed {
+					passed, deadline = true, time.Now().Add(watchFor)
+				} else if passed && strings.Contains(body, "connecting") {
+					t.Errorf("the health check has passed, and now fails: %v", err)
+					return
+				}
+			}
+			if !passed {
+				t.Errorf("the health check of %s never passes", m.name)
+			}
+		})
+	}
+	watchers.Wait()
 }
 
 func TestRewindBeforeFirstCheckpointDiscardsTail(t *testing.T) {

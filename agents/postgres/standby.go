@@ -175,6 +175,7 @@ func (s *standby) sample(ctx context.Context) bool {
 		Timeline                 shard.Epoch
 		Flushed, Replayed, Heard uint64
 		Receiver                 int
+		HasCopyName              bool
 	}
 	conn, err := s.local.get(ctx)
 	if err == nil {
@@ -182,9 +183,11 @@ func (s *standby) sample(ctx context.Context) bool {
 			select coalesce(status = 'streaming' and slot_name = $1, false), coalesce(received_tli, 0), coalesce(flushed_lsn - '0/0', 0)::int8,
 			       coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::int8, coalesce(latest_end_lsn - '0/0', 0)::int8,
 			       coalesce(pid, 0), coalesce(now() - last_msg_receipt_time >
-			                nullif(current_setting('wal_receiver_timeout')::interval, '0'), false)
-			from (select) one left join pg_stat_wal_receiver on true`, slotName(s.copy.Replica),
-		).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard, &r.Receiver, &r.Silent)
+			                nullif(current_setting('wal_receiver_timeout')::interval, '0'), false),
+			       coalesce(strpos(conninfo, 'application_name=' || $2) > 0, false)
+			from (select) one left join pg_stat_wal_receiver on true`,
+			slotName(s.copy.Replica), copyName(s.copy.Replica),
+		).Scan(&r.Streaming, &r.Timeline, &r.Flushed, &r.Replayed, &r.Heard, &r.Receiver, &r.Silent, &r.HasCopyName)
 	}
 	// A receiver that is stopped cannot enforce its timeout, and says "streaming" after its leader has given up on it.
 	if receiver := readProcess(r.Receiver); r.Silent && receiver.isStopped() && !s.state.Load().Paused {
@@ -198,8 +201,11 @@ func (s *standby) sample(ctx context.Context) bool {
 	// A receiver says "streaming" as soon as it is connected, also if the leader is about to refuse it. It must have got a message, or have lasted.
 	accepted := r.Heard > 0 || r.Receiver == s.receiver
 	s.receiver = r.Receiver
+	// A copy that has just become whole is about to reconnect under its voterName. Its health check waits for that, or
+	// it would pass, fail and pass again.
+	isVoter := s.state.Load().Phase == whole && !r.HasCopyName
 	s.observe(func(o *observation) {
-		o.activity, o.streaming = "connecting", streaming && accepted && s.state.Load().Phase == whole
+		o.activity, o.streaming = "connecting", streaming && accepted && isVoter
 		if streaming {
 			o.healthyAt, o.starts = time.Now(), 0
 			if o.lag, o.stuckAt = max(0, int64(r.Heard-r.Replayed)), 0; s.replay.isStuck(r.Replayed, r.Flushed) {
