@@ -250,6 +250,11 @@ func (s *Scheduler) obsolete(e *entry, r *rangeInfo) string {
 	if r.desc.Shard.GetPaused() {
 		return desc.ShardPaused
 	}
+	// A decision that also moves copies is kept: its copying would be lost, and a new copy may still become fit.
+	onlyHandsOver := len(e.decision.Adds)+len(e.decision.Removes) == 0
+	if onlyHandsOver && e.decision.Goal != allocator.GoalRequested && slices.Contains(r.unfit, e.decision.Leader) {
+		return fmt.Sprintf("%s cannot take over now", e.decision.Leader)
+	}
 	for _, id := range e.decision.Voters {
 		if op := s.stopping[id]; op != 0 && !isVoter(r.desc, id) {
 			return fmt.Sprintf("operation %d may stop %s", op, id)

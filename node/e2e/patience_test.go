@@ -350,3 +350,26 @@ func TestUnsteadyNodeGetsLeadersBackLaterEachTime(t *testing.T) {
 	c.wantOutput(`db3 has lost its leaders 3 times .* was silent for (.|\n)*policy set failover_after`, "status")
 	t.Log(c.cairn("status"), c.cairn("events", "--shard", "orders/0"), c.cairn("node", "matrix"))
 }
+
+// The node returns before the heartbeats have told the schedulers of its failover.
+func TestNodeThatReturnsAtOnceGetsNoLeaderBack(t *testing.T) {
+	needMachines(t)
+	c := startSites(t, 3, 12, false)
+	for round := range 9 {
+		flapping := c.procs[1+round%2]
+		c.eventually(10*time.Minute, func() error {
+			<-time.After(10 * time.Second)
+			if led, _ := c.leaders(flapping); led == 0 {
+				return errors.New("the node leads nothing")
+			}
+			return nil
+		})
+		c.awaitRest()
+		pause := 2*time.Second + time.Duration(round)*110*time.Millisecond
+		pauseFor(pause, flapping)
+		<-time.After(7 * time.Second)
+		if led, _ := c.leaders(flapping); led > 0 {
+			t.Errorf("after a pause of %s, %s has %d leaders again, want none yet", pause, flapping.name, led)
+		}
+	}
+}

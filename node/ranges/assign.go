@@ -1,6 +1,8 @@
 package ranges
 
 import (
+	"fmt"
+	"slices"
 	"time"
 
 	"github.com/cairndb/cairn/api/rangepb"
@@ -14,6 +16,11 @@ func (c *Controller) assign(id base.RangeID, req *rangepb.Assignment) *rangepb.A
 	view := c.store.View(id)
 	if view == nil {
 		return &rangepb.AssignResponse{Refused: "this node has no replica of the range"}
+	}
+	// The scheduler may have decided before it heard of a failover. An operator's request is followed anyway.
+	if to := base.NodeID(req.Leader); req.OpId == 0 && !req.Withdraw && slices.Contains(c.justReplaced(), to) {
+		refused := fmt.Sprintf("%s has just lost its leaders", to)
+		return &rangepb.AssignResponse{Refused: refused, Descriptor_: view.Descriptor}
 	}
 	c.mu.Lock()
 	a := c.assignments[id]
@@ -33,6 +40,15 @@ func (c *Controller) assign(id base.RangeID, req *rangepb.Assignment) *rangepb.A
 		resp.BytesSent, resp.BytesTotal = c.shards.Sending(view.Descriptor)
 	}
 	return resp
+}
+
+// justReplaced returns the nodes that have lost their leaders so recently that the schedulers may not know it yet.
+func (c *Controller) justReplaced() (nodes []base.NodeID) {
+	recent, _ := c.store.Failovers(failoverReportTime)
+	for _, f := range recent {
+		nodes = append(nodes, base.NodeID(f.NodeId))
+	}
+	return nodes
 }
 
 // next returns the next step for a range that this node leads. An alignment with a neighbor comes first, then a scheduler's assignment, and without

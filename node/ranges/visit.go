@@ -146,9 +146,8 @@ func (c *Controller) visitLed(ctx context.Context, id base.RangeID, s *state, to
 	stepsDone, busy, err := c.step(ctx, s, &st, seen) // first, because it needs no other range
 	lagging := change.LaggingNodes(st.Descriptor, seen)
 	unfit := change.UnfitNodes(st.Descriptor, seen)
-	recent, _ := c.store.Failovers(failoverReportTime)
-	for _, f := range recent {
-		if n := base.NodeID(f.NodeId); desc.ReplicaOn(st.Descriptor, n) != nil && !slices.Contains(unfit, n) {
+	for _, n := range c.justReplaced() {
+		if desc.ReplicaOn(st.Descriptor, n) != nil && !slices.Contains(unfit, n) {
 			unfit = append(unfit, n)
 		}
 	}
