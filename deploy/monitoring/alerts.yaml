@@ -8,76 +8,76 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} does not answer. Its replicas are replaced after 5 minutes."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-node-is-down
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/node-down.md
       - alert: CairnNodeUnreachable
         expr: max by (job, state) (cairn_nodes{state=~"suspect|failed"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} nodes are {{ $labels.state }}, because the other nodes do not hear them."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-node-is-down
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/node-down.md
       - alert: CairnNodeNotServing
         expr: cairn_node_serving == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} runs, but serves no clients."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-node-waits-and-does-not-join
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/node-does-not-join.md
       - alert: CairnNodeSlow
         expr: max by (job) (cairn_nodes_slow) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} nodes are much slower than the others."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-node-is-slow
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/slow-node.md
       - alert: CairnClockWrong
         expr: cairn_clock_error_seconds != 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-clock-is-wrong
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/wrong-clock.md
       - alert: CairnLogLinesDropped
         expr: increase(cairn_log_lines_dropped_total[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} drops log lines, because the reader of its log does not keep up."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#the-log-is-blocked-or-a-loop-is-stuck
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/blocked-log.md
       - alert: CairnSlowDisk
         expr: cairn_sync_p99_seconds > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Syncs on {{ $labels.instance }} take {{ $value | humanizeDuration }}. Good disks stay below 10 ms."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-node-is-slow
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/slow-node.md
       - alert: CairnSlowWrites
         expr: cairn_put_p99_seconds > 10 * (cairn_put_normal_p99_seconds > 0)
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Writes on {{ $labels.instance }} take ten times as long as usual. Check its disk, its CPU and its snapshots."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-node-is-slow
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/slow-node.md
       - alert: CairnProcessStarved
         expr: cairn_timer_late_seconds > 0.1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "Timers on {{ $labels.instance }} are {{ $value | humanizeDuration }} late. At 0.24 s it loses its leases."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-node-is-slow
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/slow-node.md
       - alert: CairnDiskAlmostFull
         expr: cairn_disk_used_bytes / cairn_disk_bytes > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full. Above 90% it accepts no replicas."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#the-disk-is-full-or-fails
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/disk.md
       - alert: CairnQuotaAlmostReached
         expr: cairn_store_bytes / etcd_server_quota_backend_bytes > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota. At 100% the cluster accepts no more data."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#the-space-quota-is-reached
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/quota.md
   - name: cairn-leaders
     rules:
       - alert: CairnNoLeader
@@ -86,7 +86,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} knows no leader of the keyspace default."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-range-has-no-leader
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/range-without-leader.md
       - alert: CairnShardsWithoutLeader
         expr: |
           max by (job, group) (cairn_shard_group_shards)
@@ -95,33 +95,33 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} shards of {{ $labels.group }} have no leader on the nodes that answer."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-shard-has-no-leader
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/shard-without-leader.md
       - alert: CairnStorageFailing
         expr: cairn_shard_group_attached == 0 or cairn_shard_group_failed_copies > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "The storage of {{ $labels.group }} on {{ $labels.instance }} is detached, or reports failures."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-shard-has-no-leader
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/shard-without-leader.md
       - alert: CairnFailoverAtRisk
         expr: cairn_shard_group_at_risk_copies > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "The next failover of {{ $labels.group }} would fail or do harm. cairn status names the cause on {{ $labels.instance }}."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-failover-is-at-risk
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/failover-at-risk.md
       - alert: CairnLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[10m]) > 3
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} sees frequent elections. Look for slow disks, lost packets or paused machines."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#leases-and-support
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/lost-leases.md
       - alert: CairnFrequentFailovers
         expr: increase(cairn_failovers_total[10m]) > 2.5
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} keeps replacing leaders. cairn status has the evidence; a longer failover_after may help."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#frequent-failovers
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/frequent-failovers.md
       - alert: CairnLeasesLost
         # Each node that has restarted explains one loss.
         expr: >-
@@ -131,21 +131,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} keeps losing the support of other nodes."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#leases-and-support
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/lost-leases.md
       - alert: CairnHeartbeatsUnanswered
         expr: rate(cairn_heartbeats_total{result="unanswered"}[5m]) > 0.2
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot reach the leader of sys, or there is none."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#a-range-has-no-leader
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/range-without-leader.md
       - alert: CairnLinkDown
         expr: cairn_peer_up == 0 and rate(cairn_peer_dropped_frames_total[5m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot reach {{ $labels.peer }}. See cairn node matrix."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#leases-and-support
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/lost-leases.md
   - name: cairn-placement
     rules:
       - alert: CairnPlacementBlocked
@@ -154,21 +154,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} needed moves are blocked."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#nothing-moves
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/nothing-moves.md
       - alert: CairnMovesStuck
         expr: sum by (job) (cairn_placement_under_way) > 0 and sum by (job) (increase(cairn_placement_decisions_total{event="done"}[15m])) == 0
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} moves are in progress, but none finishes."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#nothing-moves
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/nothing-moves.md
       - alert: CairnSnapshotsFailing
         expr: rate(cairn_snapshots_failed_total[10m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot create replicas on other nodes. See its log."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#nothing-moves
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/nothing-moves.md
   - name: cairn-clients
     rules:
       - alert: CairnRequestsFailing
@@ -179,18 +179,18 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests for {{ $labels.keyspace }} fail."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#clients-get-errors
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/client-errors.md
       - alert: CairnWatchesBehind
         expr: cairn_watch_streams_behind > 0
         for: 5m
         labels: {severity: info}
         annotations:
           summary: "Clients of {{ $labels.instance }} read their watches too slowly."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#watches-are-late
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/late-watches.md
       - alert: CairnWatchesRetrying
         expr: rate(cairn_watch_retries_total[5m]) > 10
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot fetch the events of some ranges."
-          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/operations.md#watches-are-late
+          runbook_url: https://github.com/cairndb/cairn/blob/main/docs/how-to/troubleshoot/late-watches.md

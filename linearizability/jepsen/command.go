@@ -30,7 +30,7 @@ const (
 
 const adminSocket = "admin.sock" // in the store of a secure node
 
-// Exit codes of cairn. See docs/operations.md.
+// Exit codes of cairn. See docs/reference/exit-codes.md.
 const (
 	exitUsage        = 2
 	exitInconsistent = 3 // of cairn debug check

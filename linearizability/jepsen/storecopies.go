@@ -31,7 +31,7 @@ const (
 
 // restoreCopy copies the store of a stopped node. The node then acknowledges writes while another replica of the clients' range is down. Finally the
 // store is replaced by the copy. Together with the replica that was down, the node would form a majority without those writes, so it must refuse to
-// run. The heal replaces the node as described in docs/operations.md.
+// run. The heal replaces the node as described in docs/how-to/troubleshoot/store-lost.md.
 func restoreCopy(ctx context.Context, c *Cluster, r *base.Rand) (string, func(context.Context) error, error) {
 	if !c.onlyNemesis() {
 		return "nothing: another fault may stop the nodes that would detect the copy", nil, nil

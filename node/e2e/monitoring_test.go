@@ -72,15 +72,11 @@ func dashboardQueries(t *testing.T) (queries []string) {
 
 func TestAlertsHaveRunbooksAndTests(t *testing.T) {
 	t.Parallel()
-	sections := make(map[string]string)
-	for _, section := range strings.Split(readText(t, "../../docs/operations.md"), "\n## ") {
-		heading, text, _ := strings.Cut(section, "\n")
-		sections["operations.md#"+strings.ReplaceAll(strings.ToLower(heading), " ", "-")] = text
-	}
 	tests := readText(t, monitoringDir+"alerts_test.yaml")
 	for _, r := range alertRules(t) {
-		if _, link, _ := strings.Cut(r.Annotations["runbook_url"], "/docs/"); !strings.Contains(sections[link], "`"+r.Alert+"`") {
-			t.Errorf("%s: its runbook_url must lead to a section of docs/operations.md that names it", r.Alert)
+		_, page, found := strings.Cut(r.Annotations["runbook_url"], "/docs/")
+		if !found || !strings.Contains(readText(t, "../../docs/"+page), "`"+r.Alert+"`") {
+			t.Errorf("%s: its runbook_url must lead to a page in docs that names it", r.Alert)
 		}
 		if !strings.Contains(tests, `alertname="`+r.Alert+`"`) {
 			t.Errorf("%s: make it fire in alerts_test.yaml", r.Alert)

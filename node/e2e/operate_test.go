@@ -111,7 +111,7 @@ func (c *cluster) led(p *proc) (led, held map[uint64]int) {
 }
 
 // load writes and reads one key after the other, each with a second to be answered, until it is stopped; what failed is an error.
-// Its client follows the health checks, as docs/operations.md describes.
+// Its client follows the health checks, as docs/how-to/decommission.md describes.
 func (c *cluster) load() (stop func() error) {
 	cl := c.clientWith(clientv3.Config{Endpoints: c.endpoints(), DialOptions: []grpc.DialOption{
 		grpc.WithDisableServiceConfig(), grpc.WithDefaultServiceConfig(`{"loadBalancingPolicy": "round_robin", "healthCheckConfig": {}}`),
