@@ -9,127 +9,160 @@ export CGO_ENABLED := 0
 export GOFLAGS     += -trimpath
 
 # Go records the commit in the binary, which fails in a git repository without commits.
-VCS      := $(shell git rev-parse --verify -q HEAD >/dev/null 2>&1 && echo auto || echo false)
-FUZZTIME ?= 10s
+VCS         := $(shell git rev-parse --verify -q HEAD >/dev/null 2>&1 && echo auto || echo false)
 BUF         := go tool -modfile=tools/buf/go.mod buf
 STATICCHECK := go tool -modfile=tools/gen/go.mod staticcheck
+WEB         := node/console/web
+
+# A target with variants runs $(suite), which is the variable TARGET.SUITE, such as e2e.rollouts.
+suite  = $(or $($@.$(or $(SUITE),default)),$(error unknown SUITE "$(SUITE)" (valid suites: $(suites))))
+suites = $(sort $(patsubst $@.%,%,$(filter $@.%,$(.VARIABLES))))
+
+##@ Start here
 
 .PHONY: help
-help: ## list these targets
-	@grep -hE '^[a-z0-9-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  %-14s %s\n", $$1, $$2}'
-
-.PHONY: build
-build: ## build bin/cairn and its agents for PostgreSQL and etcd, static
-	go build -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./cmd/cairn-postgres ./cmd/cairn-etcd
-
-.PHONY: shardkv
-shardkv: ## build bin/shardkv, the sample database
-	go build -buildvcs=$(VCS) -o bin/shardkv ./cmd/shardkv
-
-.PHONY: release
-release: ## build binaries, Debian packages, container images and SBOMs for amd64 and arm64 into out/release (needs git and dpkg-deb)
-	go build -C tools/release -buildvcs=false -o ../../bin/release .
-	rm -rf out/release
-	bin/release -out out/release
-
-.PHONY: tag
-tag: ## make the release VERSION: commit and tag it, write its notes, and build and test its packages
-	tools/release/cut.sh $(VERSION)
+help: ## list these targets; docs/contributing/testing.md explains when to run which test
+	@awk -F ':.*## ' '/^##@/ {print "\n" substr($$0, 5)} /^[a-z0-9-]+:.*## / {printf "  %-14s %s\n", $$1, $$2}' Makefile
 
 .PHONY: demo
-demo: build shardkv etcdctl ## run a small sharded database on this machine: three processes, each with a Cairn node
+demo: build etcdctl ## run a small sharded database on this machine: three processes, each with a Cairn node
 	bin/cairn demo --database bin/shardkv
 
-.PHONY: test
-test: ## run the tests of all packages except node/e2e (see e2e)
-	go test $$(go list ./... | grep -v /node/e2e$$)
+##@ Build
 
-.PHONY: soak
-soak: ## run the checks that are too long or too random for .ci/run, for about FOR (3h); logs are in out/soak (root)
-	tools/soak.sh $(or $(FOR),3h)
+.PHONY: build
+build: ## build cairn, its agents for PostgreSQL and etcd, and the sample database shardkv into bin/
+	go build -buildvcs=$(VCS) -o bin/ ./cmd/cairn ./cmd/cairn-postgres ./cmd/cairn-etcd ./cmd/shardkv
 
-# -count=1, because Go's test cache does not notice changes of the binaries and servers under test.
-.PHONY: test-servers
-test-servers: ## test the agents with real servers of PostgreSQL and etcd (20 minutes; RUN selects tests; needs the servers: see .ci/run)
-	go test -tags servers -count=1 -p 1 -timeout 25m -v ./agents/... -run '$(RUN)' | grep -v '^=== '
+.PHONY: etcdctl
+etcdctl: ## build the unmodified etcdctl into bin/
+	cd tools/etcdctl && go build -o ../../bin/etcdctl go.etcd.io/etcd/etcdctl/v3
 
-.PHONY: test-rollouts
-test-rollouts: ## test rollouts, restarts, and the upgrade from the previous version under load, with real processes (needs git's history; 6 minutes)
-	go test -count=1 -timeout 25m -v ./node/e2e -run 'Test(Rollouts|Upgrade)\w+UnderLoad' -rollouts
-
-.PHONY: test-compat
-test-compat: ## test that stores, nodes, clients, Go programs and scripts of the last release still work (needs git's history)
-	tools/compat.sh $(BUF)
-
-WEB := node/console/web
+.PHONY: generate
+generate: ## regenerate all generated files that are committed (the last step, the console, needs Node.js 20)
+	$(BUF) generate
+	$(MAKE) $(WEB)/node_modules
+	cd $(WEB) && npx tsc && node build.js
 
 $(WEB)/node_modules: $(WEB)/package-lock.json
 	cd $(WEB) && npm ci && touch node_modules
 
-.PHONY: console
-console: $(WEB)/node_modules ## build the web console into node/console/dist, which is committed (needs Node.js 20)
-	cd $(WEB) && npx tsc && node build.js
+.PHONY: release
+release: ## build the archives, packages, container images and SBOMs of a release into out/release
+	go build -C tools/release -buildvcs=false -o ../../bin/release .
+	rm -rf out/release
+	bin/release -out out/release
 
-.PHONY: test-console
-test-console: ## check that node/console/dist is up to date, and test the console in Chromium with real nodes (needs Node.js 20 and Chromium)
-	@if ! command -v npm >/dev/null || [ ! -x "$${CHROMIUM:-/usr/bin/chromium}" ]; then \
-		echo "SKIPPED test-console: requires npm, and Chromium at /usr/bin/chromium or \$$CHROMIUM"; exit 0; fi; \
-	$(MAKE) $(WEB)/node_modules build shardkv; \
-	cd $(WEB); npx tsc; node build.js --check; node --test --test-concurrency=2 --test-reporter=spec test/*.test.js
+.PHONY: clean
+clean: ## delete all build output
+	rm -rf bin out bench/out
 
-.PHONY: test-monitoring
-test-monitoring: ## test the dashboard and the alerts with a real Prometheus that scrapes real nodes (needs prometheus and promtool)
-	@if ! type prometheus promtool >/dev/null 2>&1; then echo "SKIPPED test-monitoring: install the package prometheus"; exit 0; fi; \
-	go test -count=1 -v ./node/e2e -run TestMonitoring -monitoring
-
-.PHONY: test-packages
-test-packages: ## test the Debian package, the image, the manifests for Kubernetes, and that releases are reproducible (root)
-	tools/release/test.sh $(PACKAGES_FLAGS)
-
-# Without node/e2e, which tests the released binary, and the core, the simulator and the checks of the source, which start no goroutines.
-SHELL_PACKAGES = $$(go list ./... | grep -vE '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys|linearizability/(sim|workloads|models|checkers|mutants)|linearizability)$$')
-
-.PHONY: race
-race: ## run the tests of the shell under the race detector (15 minutes; PACKAGES selects some; needs a C compiler)
-	CGO_ENABLED=1 go test -race $(or $(PACKAGES),$(SHELL_PACKAGES))
-
-# The expensive checks are in raftgroup and meta/route. Those of Pebble also run in make race.
-.PHONY: invariants
-invariants: ## run the tests of the core, and of the packages that drive it, with expensive invariant checks
-	go test -tags invariants ./raftgroup/... ./meta/... ./node ./node/store ./node/router ./linearizability/sim
-
-# -count=1, because Go's test cache does not notice changes of the binary under test.
-.PHONY: e2e
-e2e: build etcdctl ## test whole clusters, most in virtual time, and sessions of etcdctl (5 minutes); logs of failures are in out/e2e
-	go test -count=1 -timeout 25m ./node/e2e $(E2E_FLAGS)
-	.ci/session
-	.ci/session-services
+##@ Check a change
 
 .PHONY: lint
-lint: ## check the format, vet, staticcheck
+lint: ## run gofmt, vet, staticcheck and buf, and check that the generated code matches the .proto files
 	@unformatted=$$(gofmt -l .); if [ -n "$$unformatted" ]; then \
 		echo "not formatted; run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
 	go vet -tags servers ./...
 	go vet -tags invariants ./internal/invariants
 	$(STATICCHECK) -tags servers ./...
-
-.PHONY: proto
-proto: ## generate api/**/*.pb.go, and the description of the REST API
-	$(BUF) lint
-	$(BUF) generate
-
-.PHONY: proto-check
-proto-check: ## check that the generated files are up to date
 	$(BUF) lint
 	tools/proto-check.sh $(BUF)
+
+test.default = go test $$(go list ./... | grep -v /node/e2e$$)
+# The expensive checks are in raftgroup and meta/route. Those of Pebble also run in make race.
+test.invariants = go test -tags invariants ./raftgroup/... ./meta/... ./node ./node/store ./node/router \
+	./linearizability/sim
+# This suite simulates four weeks of churn, and fails if a kind of key, a map or a slice keeps growing.
+test.endurance = mkdir -p out/sim && go test -count=1 -timeout 1h -v ./linearizability/sim -run TestEndurance \
+	-days 28 -curves $(CURDIR)/out/sim/endurance.svg
+
+.PHONY: test
+test: ## test all packages except node/e2e; SUITE=invariants adds assertions, SUITE=endurance finds leaks
+	$(suite)
+
+# The race detector skips node/e2e, which tests the released binary, and the packages that start no goroutines.
+RACE_PACKAGES = $$(go list ./... | grep -vE \
+	-e '/(node/e2e|internal/tidy|raftgroup.*|meta/.*|allocator.*|kv/eval|kv/keys)$$' \
+	-e '/linearizability(/(sim|workloads|models|checkers|mutants))?$$')
+
+.PHONY: race
+race: ## run the tests, or those of PACKAGES, under the race detector (15 minutes; needs a C compiler)
+	CGO_ENABLED=1 go test -race $(or $(PACKAGES),$(RACE_PACKAGES))
+
+# -count=1, because Go's test cache does not notice changes of the binary under test.
+E2E = go test -count=1 -timeout 25m ./node/e2e $(E2E_FLAGS)
+e2e.default    = $(E2E) && .ci/session && .ci/session-services
+e2e.rollouts   = $(E2E) -v -run 'Test(Rollouts|Upgrade)\w+UnderLoad' -rollouts
+e2e.monitoring = @if type prometheus promtool >/dev/null 2>&1; then $(E2E) -v -run TestMonitoring -monitoring; \
+	else echo "SKIPPED monitoring: install the package prometheus"; fi
+
+.PHONY: e2e
+e2e: build etcdctl ## test whole clusters (5 minutes); SUITE=rollouts tests upgrades, SUITE=monitoring the alerts
+	$(suite)
+
+.PHONY: test-compat
+test-compat: ## test that the stores, nodes and clients of the last release still work (needs git's history)
+	tools/compat.sh $(BUF)
+
+.PHONY: test-console
+test-console: ## check that the built console is up to date, and test it (needs Node.js 20 and Chromium)
+	@if ! command -v npm >/dev/null || [ ! -x "$${CHROMIUM:-/usr/bin/chromium}" ]; then \
+		echo "SKIPPED test-console: requires npm, and Chromium at /usr/bin/chromium or \$$CHROMIUM"; exit 0; fi; \
+	$(MAKE) $(WEB)/node_modules build; \
+	cd $(WEB); npx tsc; node build.js --check; node --test --test-concurrency=2 --test-reporter=spec test/*.test.js
+
+.PHONY: test-packages
+test-packages: ## test the packages, the image, the Kubernetes manifests, and reproducibility (needs root)
+	tools/release/test.sh $(PACKAGES_FLAGS)
+
+.PHONY: test-servers
+test-servers: ## test the agents with real PostgreSQL and etcd servers (20 minutes; RUN selects tests)
+	go test -tags servers -count=1 -p 1 -timeout 25m -v ./agents/... -run '$(RUN)' | grep -v '^=== '
+
+##@ Search for bugs
+
+FIRST    ?= 1
+N        ?= 300
+FUZZTIME ?= 10s
+
+.PHONY: sim
+sim: ## simulate N (300) clusters from the seed FIRST; SEED=n replays one, with a trace in out/sim
+	go build -o bin/sim ./cmd/sim
+ifdef SEED
+	@mkdir -p out/sim
+	bin/sim run --seed $(SEED) --twice --trace out/sim/trace-$(SEED).txt $(SIM_FLAGS)
+else
+	bin/sim many --first $(FIRST) --seeds $(N) $(SIM_FLAGS)
+endif
+
+search.default   = bin/jepsen search --first $(FIRST) --seeds $(N) $(SEARCH_FLAGS)
+search.scenarios = bin/jepsen search --seeds 2 $(SEARCH_FLAGS) linearizability/jepsen/testdata/scenarios/*.json
+
+.PHONY: search
+search: ## run N (300) clusters of real nodes in virtual time; SUITE=scenarios runs the saved scenarios
+	go build -o bin/jepsen ./cmd/jepsen
+	$(suite)
+
+.PHONY: jepsen
+jepsen: build ## inject faults into real processes; SUITE=quick, watch, shards, postgres or endurance (needs root)
+	go build -o bin/jepsen ./cmd/jepsen
+	tools/jepsen.sh $(or $(SUITE),default) $(if $(FOR),--for $(FOR)) $(JEPSEN_FLAGS)
 
 .PHONY: fuzz
 fuzz: ## run each fuzz target for FUZZTIME (10s)
 	tools/fuzz.sh $(FUZZTIME)
 
-.PHONY: govulncheck
-govulncheck: ## search the dependencies for known vulnerabilities (needs access to Go's database of them)
-	tools/govulncheck.sh
+.PHONY: mutants
+mutants: ## plant known bugs for the simulator to find, or with MUTANT_FLAGS=--tests for the unit tests
+	go build -o bin/sim ./cmd/sim
+	bin/sim mutants $(MUTANT_FLAGS)
+
+.PHONY: soak
+soak: ## run the checks that are too long or too random for .ci/run, for about FOR (3h; needs root)
+	tools/soak.sh $(or $(FOR),3h)
+
+##@ Measure
 
 .PHONY: bench
 bench: ## compare with etcd 3.6 and 3.7, with few and many keys (35 minutes; see bench/README.md)
@@ -194,101 +227,3 @@ bench-delete: ## deletion of ten million keys with one request: time, memory, ef
 .PHONY: bench-allocator
 bench-allocator: ## planner with 1,000 nodes and a million ranges: time, memory, number of moves compared with the minimum (10 minutes; ALLOCATOR_FLAGS=-quick: 1)
 	cd bench/allocator && go run . $(ALLOCATOR_FLAGS)
-
-.PHONY: etcdctl
-etcdctl: ## build the unmodified etcdctl into bin/
-	cd tools/etcdctl && go build -o ../../bin/etcdctl go.etcd.io/etcd/etcdctl/v3
-
-SEED ?= 1
-N    ?= 300
-
-.PHONY: sim
-sim: ## simulate a cluster with SEED, and write a trace to out/sim
-	@mkdir -p out/sim
-	go run ./cmd/sim run --seed $(SEED) --twice --trace out/sim/trace-$(SEED).txt
-
-.PHONY: sim-many
-sim-many: ## simulate N (300) seeds, starting with FIRST, and write failing ones to out/sim
-	go build -o bin/sim ./cmd/sim
-	bin/sim many --first $(or $(FIRST),1) --seeds $(N) $(if $(SIM_FLAGS),$(SIM_FLAGS))
-
-.PHONY: search
-search: ## run N (300) clusters of real nodes in virtual time, starting with the seed FIRST, and write failing ones to out/virtual
-	go build -o bin/jepsen ./cmd/jepsen
-	bin/jepsen search --first $(or $(FIRST),1) --seeds $(N) $(SEARCH_FLAGS)
-
-.PHONY: scenarios
-scenarios: ## run the kept scenarios in virtual time (1 minute, and 3 for the first build)
-	go build -o bin/jepsen ./cmd/jepsen
-	bin/jepsen search --seeds 2 linearizability/jepsen/testdata/scenarios/*.json
-
-.PHONY: mutant-laws
-mutant-laws: ## plant the known bugs that unit tests find, one at a time, and run those tests
-	go build -o bin/sim ./cmd/sim
-	bin/sim mutants --tests
-
-.PHONY: mutants
-mutants: ## plant known bugs, one at a time, and report how many seeds of the simulator find each
-	go build -o bin/sim ./cmd/sim
-	bin/sim mutants $(if $(MUTANT_FLAGS),$(MUTANT_FLAGS))
-
-JEPSEN_FOR     ?= 10m
-JEPSEN_NEMESIS ?= all
-JEPSEN_NAME    ?= $$(date -u +%Y%m%d-%H%M%S)
-
-.PHONY: jepsen
-jepsen: build ## test a cluster of processes with all faults for JEPSEN_FOR (10m), and write the report to out/jepsen (root)
-	go build -o bin/jepsen ./cmd/jepsen
-	bin/jepsen run --for $(JEPSEN_FOR) --nemesis $(JEPSEN_NEMESIS) --report out/jepsen/$(JEPSEN_NAME)
-
-.PHONY: jepsen-watch
-jepsen-watch: build ## test watches and leases with all faults and more than a million events, for JEPSEN_FOR (root)
-	go build -o bin/jepsen ./cmd/jepsen
-	bin/jepsen run --for $(JEPSEN_FOR) --workload watch,spread-watch,lock,spread-lock --clients 100 --nemesis $(JEPSEN_NEMESIS) --report out/jepsen/$(JEPSEN_NAME)-watch
-
-.PHONY: jepsen-shards
-jepsen-shards: build ## test the shards of a database with all faults and more than a million operations (root; 15 to 20 minutes)
-	go build -o bin/jepsen ./cmd/jepsen
-	bin/jepsen run --for 700s --database mixed --nemesis $(JEPSEN_NEMESIS) --min-operations 1000000 --report out/jepsen/$(JEPSEN_NAME)-shards
-
-JEPSEN_POSTGRES = bin/jepsen run --database postgres --nodes 3 --clients 12 --min-rate 50 --min-quiet-rate 20
-
-.PHONY: jepsen-postgres
-jepsen-postgres: ## test PostgreSQL with each fault, with pairs of faults, and beside a busy administrator (root, PostgreSQL; 20 minutes)
-	go build -o bin/jepsen ./cmd/jepsen
-	$(JEPSEN_POSTGRES) --for 300s --nemesis postgres,kill-all,pause-all --min-operations 200000 --report out/jepsen/$(JEPSEN_NAME)-postgres
-	$(JEPSEN_POSTGRES) --for 200s --nemesis postgres --mix --report out/jepsen/$(JEPSEN_NAME)-postgres-pairs
-	$(JEPSEN_POSTGRES) --for 120s --nemesis none --busy-admin --report out/jepsen/$(JEPSEN_NAME)-postgres-admin
-	$(JEPSEN_POSTGRES) --for 220s --nemesis postgres --busy-admin --report out/jepsen/$(JEPSEN_NAME)-postgres-admin-faults
-
-JEPSEN_QUICK_keys     = bin/jepsen run --for 130s --workload register,set,append,bank,monotonic,liveness --nemesis $(JEPSEN_NEMESIS)
-JEPSEN_QUICK_ranges   = bin/jepsen run --for 50s --workload spread,spread-append,spread-bank,cross-append,cross-bank --mix --nemesis splits-merges,kill-one
-JEPSEN_QUICK_members  = bin/jepsen run --for 60s --workload register,spread,placement,liveness --nemesis decommission-leader,rolling,fail-one,moves
-JEPSEN_QUICK_watch    = bin/jepsen run --for 50s --workload watch,spread-watch,lock,spread-lock --clients 60 --nemesis kill-leader,pause-leader,splits-merges
-JEPSEN_QUICK_shards   = bin/jepsen run --for 60s --database mixed --clients 12 --nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,restart-agent
-JEPSEN_QUICK_postgres = $(JEPSEN_POSTGRES) --for 50s --busy-admin --nemesis pg-kill-machine,pg-pause-machine,pg-isolate,pg-disk-full
-
-.PHONY: jepsen-quick
-jepsen-quick: $(addprefix jepsen-quick-,keys ranges members watch shards postgres) ## test a cluster of processes with random faults, splits, membership changes, watches, leases, shards and PostgreSQL for nine minutes (root)
-
-jepsen-quick-%: build
-	go build -o bin/jepsen ./cmd/jepsen
-	$(JEPSEN_QUICK_$*) $(JEPSEN_FLAGS) --report out/jepsen/$(JEPSEN_NAME)-$*
-
-ENDURANCE_FOR   ?= 1h
-ENDURANCE_PAUSE ?= 20ms
-
-.PHONY: endurance
-endurance: ## run all workloads with faults for ENDURANCE_FOR (1h), and fail if memory, files, goroutines or latency keep growing (root)
-	go build -o bin/jepsen ./cmd/jepsen
-	bin/jepsen run --endurance --for $(ENDURANCE_FOR) --pause $(ENDURANCE_PAUSE) --database agent --nodes 4 --clients 42 \
-		--nemesis $(JEPSEN_NEMESIS) --min-quiet-rate 10 --max-recovery 2m --report out/jepsen/$(JEPSEN_NAME)-endurance
-
-.PHONY: sim-endurance
-sim-endurance: ## simulate four weeks of churn, and fail if a kind of key, a map or a slice keeps growing (1 minute)
-	@mkdir -p out/sim
-	go test -count=1 -timeout 1h -v ./linearizability/sim -run TestEndurance -days 28 -curves $(CURDIR)/out/sim/endurance.svg
-
-.PHONY: clean
-clean: ## delete all build output
-	rm -rf bin out bench/out

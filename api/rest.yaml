@@ -1,4 +1,4 @@
-# The routes of the REST API. make proto generates node/rest/openapi.swagger.json from them and the .proto files, and a node serves what that describes.
+# The routes of the REST API. make generate generates node/rest/openapi.swagger.json from them and the .proto files, and a node serves what that describes.
 # A GET must have no effect: any web page can make a browser send one.
 type: google.api.Service
 config_version: 3

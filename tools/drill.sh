@@ -3,7 +3,7 @@
 set -euo pipefail
 usage() {
 	cat <<'END'
-Usage: tools/drill.sh COMMAND   (needs root, and make build shardkv etcdctl)
+Usage: tools/drill.sh COMMAND   (needs root, and make build etcdctl)
   up                     start the machines db1 to db4, each with Cairn and the sample database, and the shard group demo
   next                   inject the next fault, and page you
   check                  exit with 0 if the fault is repaired; otherwise say what users still see

@@ -9,6 +9,6 @@ trap 'rm -rf "$fresh"' EXIT
 
 # internal/tidy finds generated files whose .proto file is gone.
 if ! (cd "$fresh" && find . -type f) | xargs -I{} cmp "$fresh/{}" {}; then
-	echo "the generated files do not match the .proto files: run make proto, and commit the result" >&2
+	echo "the generated files do not match the .proto files: run make generate, and commit the result" >&2
 	exit 1
 fi

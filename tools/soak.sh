@@ -15,6 +15,7 @@ length=$((BASH_REMATCH[1] * 60))
 
 seed=$(date +%s) logs=out/soak summary='' status=0
 export GOFLAGS="${GOFLAGS:-} -count=1"
+unset FOR MAKEFLAGS # otherwise the FOR of make soak would also apply to make jepsen
 mkdir -p $logs
 
 # check NAME ARGUMENT... runs make with the arguments, and keeps its output.
@@ -37,15 +38,15 @@ done < <(shuf <<END
 test test
 e2e-real e2e E2E_FLAGS=-real
 e2e-virtual e2e E2E_FLAGS=-seed=$seed
-invariants invariants
-mutants mutant-laws
+invariants test SUITE=invariants
+mutants mutants MUTANT_FLAGS=--tests
 race race
 fuzz fuzz FUZZTIME=5s
-sim sim-many N=3000 FIRST=$seed
-rollouts test-rollouts
+sim sim N=3000 FIRST=$seed
+rollouts e2e SUITE=rollouts
 servers test-servers
 failover bench-postgres POSTGRES_FLAGS=-quick
-jepsen jepsen-quick
+jepsen jepsen SUITE=quick
 END
 )
 check search search FIRST="$seed" N=0 SEARCH_FLAGS="--keep-going --for $((length > SECONDS ? length - SECONDS : 1))s"

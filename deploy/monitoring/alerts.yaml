@@ -1,4 +1,4 @@
-# Prometheus alerts for Cairn. They assume one job for each cluster, with "cairn" in its name. make test-monitoring checks them.
+# Prometheus alerts for Cairn. They assume one job for each cluster, with "cairn" in its name. make e2e SUITE=monitoring checks them.
 groups:
   - name: cairn-nodes
     rules:

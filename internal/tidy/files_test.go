@@ -80,7 +80,7 @@ func ruleGenerated(t *tree) (found []finding) {
 			base, pb = strings.CutSuffix(s.path, ".pb.gw.go")
 		}
 		if pb && !s.generated {
-			found = append(found, finding{s.path, "header `Code generated … DO NOT EDIT.` is missing: run make proto"})
+			found = append(found, finding{s.path, "header `Code generated … DO NOT EDIT.` is missing: run make generate"})
 		}
 		if under(s.dir, "api") && !pb {
 			found = append(found, finding{s.path, "handwritten code in api: move it to another directory"})

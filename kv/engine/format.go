@@ -11,7 +11,7 @@ import (
 // storeFormat is the Pebble format of every store. Older binaries cannot open a store once its format is raised, and Pebble never lowers it.
 // It is therefore a constant and not pebble.FormatNewest, so that a Pebble upgrade does not raise it. It is the newest format of Pebble v2.1.7,
 // because stores were written in it before it was pinned. To use a newer one, keep opening stores in this format, and ratchet them in
-// store.Disk.SetClusterVersion, which is called when no node can return to an older binary. make test-rollouts fails otherwise.
+// store.Disk.SetClusterVersion, which is called when no node can return to an older binary. make e2e SUITE=rollouts fails otherwise.
 const storeFormat = pebble.FormatValueSeparation
 
 // TableFormat is a version of the format of table files. A store reads all formats up to its own; 0 means unknown.

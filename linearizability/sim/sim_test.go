@@ -32,7 +32,7 @@ func passes(t *testing.T, p *Plan) *Result {
 	return r
 }
 
-// `make sim-many` runs many more seeds.
+// `make sim` runs many more seeds.
 func TestSeeds(t *testing.T) {
 	seeds := uint64(60)
 	if testing.Short() {

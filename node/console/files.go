@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// files are built from the directory web by make console.
+// files are built from the directory web by make generate.
 //
 //go:embed dist
 var files embed.FS

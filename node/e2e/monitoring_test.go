@@ -87,7 +87,7 @@ func TestAlertsHaveRunbooksAndTests(t *testing.T) {
 // TestMonitoring lets Prometheus scrape three nodes of the sample database, and one of cairn that has a quota and traces its requests.
 func TestMonitoring(t *testing.T) {
 	if !*monitoring {
-		t.Skip("needs prometheus and promtool: run make test-monitoring")
+		t.Skip("needs prometheus and promtool: run make e2e SUITE=monitoring")
 	}
 	for _, args := range [][]string{{"check", "rules", monitoringDir + "alerts.yaml"}, {"test", "rules", monitoringDir + "alerts_test.yaml"}} {
 		if out, err := exec.Command("promtool", args...).CombinedOutput(); err != nil {

@@ -31,7 +31,7 @@ var (
 // needQuietMachine skips a test that fails if any request of several minutes takes a second, as it may beside the tests of other packages.
 func needQuietMachine(t *testing.T) {
 	if !*rollouts && world == nil {
-		t.Skip("run it with make test-rollouts")
+		t.Skip("run it with make e2e SUITE=rollouts")
 	}
 }
 

@@ -1,7 +1,7 @@
 // Package rest serves Cairn's administrative API as JSON over HTTP, with its OpenAPI description and a page of documentation.
 //
 // Each request becomes a gRPC call to the node, so permissions, limits and the audit log apply as for any other client. No code is generated: the
-// routes are those of the OpenAPI description, and messages are converted by their descriptors. To add a route, edit api/rest.yaml and run make proto.
+// routes are those of the OpenAPI description, and messages are converted by their descriptors. To add a route, edit api/rest.yaml and run make generate.
 package rest
 
 import (

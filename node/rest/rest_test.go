@@ -46,7 +46,7 @@ func TestEveryRPCOfTheCLIHasARoute(t *testing.T) {
 	}
 	for _, request := range used {
 		if !served[request] {
-			t.Errorf("cmd/cairn sends a %s, but its RPC has no route: add a line to api/rest.yaml, and run make proto", request)
+			t.Errorf("cmd/cairn sends a %s, but its RPC has no route: add a line to api/rest.yaml, and run make generate", request)
 		}
 	}
 }

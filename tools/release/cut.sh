@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../.."
 fail() { echo "tag: $1" >&2; exit 1; }
 
 version=${1:-}
-[[ $version =~ ^[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?$ ]] || fail "give the version: make tag VERSION=0.3.0"
+[[ $version =~ ^[0-9]+\.[0-9]+\.[0-9]+(-[0-9A-Za-z.]+)?$ ]] || fail "give the version: tools/release/cut.sh 0.3.0"
 [ -z "$(git status --porcelain)" ] || fail "commit your changes first"
 ! grep -q "^## $version " CHANGELOG.md || fail "$version is released already"
 notes=$(awk '/^## /{on = $2 == "Unreleased"; next} on && (NF || seen++)' CHANGELOG.md)

@@ -1,0 +1,51 @@
+#!/usr/bin/env bash
+# Usage: tools/jepsen.sh SUITE [FLAG...]
+#
+# Runs a suite of tests that inject faults into real processes, and writes the reports to out/jepsen. The flags are
+# passed to each "jepsen run", after those of the suite. make jepsen builds the binaries and calls this script.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+suite=${1:?missing suite} flags=("${@:2}") started=$(date -u +%Y%m%d-%H%M%S)
+postgres=(--database postgres --nodes 3 --clients 12 --min-rate 50 --min-quiet-rate 20)
+watches=(--workload watch,spread-watch,lock,spread-lock)
+names=() matched=false
+
+# define NAME FLAG... runs a test if it belongs to the suite. The suite quick includes every test named quick-*.
+define() {
+	names+=("$1")
+	if [[ $1 == "$suite" || $1 == "$suite"-* ]]; then
+		matched=true
+		(set -x && bin/jepsen run "${@:2}" --report "out/jepsen/$started-$1" "${flags[@]}")
+	fi
+}
+
+# Without --nemesis, a test injects all kinds of faults.
+define default --for 10m
+define watch --for 10m "${watches[@]}" --clients 100
+define shards --for 700s --database mixed --min-operations 1000000
+
+# This test fails if memory, files, goroutines or latency keep growing.
+define endurance --for 1h --endurance --pause 20ms --database agent --nodes 4 --clients 42 \
+	--min-quiet-rate 10 --max-recovery 2m
+
+define postgres-faults --for 300s "${postgres[@]}" --nemesis postgres,kill-all,pause-all --min-operations 200000
+define postgres-pairs --for 200s "${postgres[@]}" --nemesis postgres --mix
+define postgres-admin --for 120s "${postgres[@]}" --nemesis none --busy-admin
+define postgres-admin-faults --for 220s "${postgres[@]}" --nemesis postgres --busy-admin
+
+define quick-keys --for 130s --workload register,set,append,bank,monotonic,liveness
+define quick-ranges --for 50s --workload spread,spread-append,spread-bank,cross-append,cross-bank --mix \
+	--nemesis splits-merges,kill-one
+define quick-members --for 60s --workload register,spread,placement,liveness \
+	--nemesis decommission-leader,rolling,fail-one,moves
+define quick-watch --for 50s "${watches[@]}" --clients 60 --nemesis kill-leader,pause-leader,splits-merges
+define quick-shards --for 60s --database mixed --clients 12 \
+	--nemesis isolate-leader,pause-agent,kill-node-only,replace-database-disk,restart-agent
+define quick-postgres --for 50s "${postgres[@]}" --busy-admin \
+	--nemesis pg-kill-machine,pg-pause-machine,pg-isolate,pg-disk-full
+
+if ! $matched; then
+	echo "unknown suite \"$suite\" (valid suites: quick postgres ${names[*]})" >&2
+	exit 2
+fi
