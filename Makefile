@@ -14,6 +14,10 @@ BUF         := go tool -modfile=tools/buf/go.mod buf
 STATICCHECK := go tool -modfile=tools/gen/go.mod staticcheck
 WEB         := node/console/web
 
+# The harnesses that inject faults use or simulate the Linux kernel. All other packages also compile for macOS.
+LINUX_ONLY := node/e2e|cmd/jepsen|linearizability/jepsen|linearizability/virtual
+NOT_TESTED  = $(if $(filter linux,$(shell go env GOOS)),node/e2e,$(LINUX_ONLY))
+
 # A target with variants runs $(suite), which is the variable TARGET.SUITE, such as e2e.rollouts.
 suite  = $(or $($@.$(or $(SUITE),default)),$(error unknown SUITE "$(SUITE)" (valid suites: $(suites))))
 suites = $(sort $(patsubst $@.%,%,$(filter $@.%,$(.VARIABLES))))
@@ -69,7 +73,12 @@ lint: ## run gofmt, vet, staticcheck and buf, and check that the generated code 
 	$(BUF) lint
 	tools/proto-check.sh $(BUF)
 
-test.default = go test $$(go list ./... | grep -v /node/e2e$$)
+.PHONY: cross
+cross: ## check that the code compiles for macOS, and the client and the cairn command for Windows
+	GOOS=darwin GOARCH=arm64 go vet $$(go list ./... | grep -vE '/($(LINUX_ONLY))$$')
+	GOOS=windows GOARCH=amd64 go build -buildvcs=false -o /dev/null ./client ./cmd/cairn
+
+test.default = go test $$(go list ./... | grep -vE '/($(NOT_TESTED))$$')
 # The expensive checks are in raftgroup and meta/route. Those of Pebble also run in make race.
 test.invariants = go test -tags invariants ./raftgroup/... ./meta/... ./node ./node/store ./node/router \
 	./linearizability/sim

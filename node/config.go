@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/retention"
 	"github.com/cairndb/cairn/meta/watchhub"
@@ -20,7 +21,6 @@ import (
 	"github.com/cairndb/cairn/node/maintenance"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/shards"
-	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/node/tracing"
 	"github.com/cairndb/cairn/raftgroup/support"
 )
@@ -166,7 +166,7 @@ func (c *Config) Validate() error {
 	if err := pace.Validate(); err != nil {
 		errs = append(errs, fmt.Errorf("--support-interval %s and --support-duration %s: %w", c.SupportInterval, c.SupportDuration, err))
 	}
-	if err := store.CheckClock(); err != nil {
+	if err := platform.CheckNode(); err != nil {
 		errs = append(errs, err)
 	}
 	return errors.Join(errs...)

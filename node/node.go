@@ -24,6 +24,7 @@ import (
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/logqueue"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/meta/lending"
 	"github.com/cairndb/cairn/node/auth"
@@ -177,7 +178,8 @@ func (n *Node) open() (err error) {
 		}
 	}()
 	n.engine, n.lockedAt = eng, n.faults.clock()
-	n.diskBytes = membership.DiskBytes(n.cfg.StoreDir)
+	disk, _ := platform.DiskOf(n.cfg.StoreDir) // a size of 0 means unknown
+	n.diskBytes = disk.Total
 	if n.disk, err = store.OpenDisk(eng); err != nil {
 		return fmt.Errorf("the store in %s: %w", n.cfg.StoreDir, err)
 	}

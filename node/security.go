@@ -19,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/auth"
 	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/membership"
@@ -142,18 +143,12 @@ func DialAdminSocket(ctx context.Context, storeDir string) (c net.Conn, err erro
 	return c, err
 }
 
-// withSocketPath calls use with a path of the admin socket. If that is too long for a socket's address, the path leads through a file descriptor, which
-// works on Linux.
+// withSocketPath calls use with a path of the admin socket that fits into a socket's address.
 func withSocketPath(storeDir string, use func(string) error) error {
 	if path := filepath.Join(storeDir, AdminSocket); len(path) <= socketPathBytes {
 		return use(path)
 	}
-	dir, err := os.Open(storeDir)
-	if err != nil {
-		return err
-	}
-	defer dir.Close()
-	return use(fmt.Sprintf("/proc/self/fd/%d/%s", dir.Fd(), AdminSocket))
+	return platform.WithShortPath(storeDir, func(dir string) error { return use(filepath.Join(dir, AdminSocket)) })
 }
 
 // tokenMembers implements server.Members. It admits only nodes whose token has a use left.

@@ -17,6 +17,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -167,8 +168,8 @@ func (s *server) exec(ctx context.Context, flags []string) error {
 	}, flags)...)
 	cmd.Stdout, cmd.Stderr = log, log
 	cmd.Cancel, cmd.WaitDelay = func() error { return cmd.Process.Signal(syscall.SIGTERM) }, stopTimeout
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL} // no server outlives its agent
-	runtime.LockOSThread()                                                            // the signal is sent when the parent thread ends
+	cmd.SysProcAttr = platform.DependentChild() // no server outlives its agent
+	runtime.LockOSThread()                      // the signal is sent when the parent thread ends
 	defer runtime.UnlockOSThread()
 	return cmd.Run()
 }

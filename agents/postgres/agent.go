@@ -50,6 +50,7 @@ import (
 	"os"
 	"os/user"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strconv"
 	"sync"
@@ -116,6 +117,9 @@ func Check(ctx context.Context, cfg Config) error { return (&Agent{cfg: cfg}).in
 
 // inspectMachine checks the programs, files and settings that the configuration names.
 func (a *Agent) inspectMachine(ctx context.Context) error {
+	if runtime.GOOS != "linux" { // without /proc, the agent would not find the processes that it must fence
+		return errors.New("the PostgreSQL agent runs only on Linux: use a container or a virtual machine")
+	}
 	version, err := server{bin: a.cfg.BinDir}.run(ctx, "postgres", "--version")
 	if err != nil {
 		return fmt.Errorf("bin_dir: %w", err)

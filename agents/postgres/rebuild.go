@@ -14,6 +14,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -123,7 +124,7 @@ func (s *standby) checkSpace(ctx context.Context, tablespaces []tablespace) erro
 		return err
 	}
 	// By device. A tablespace on the device of the data directory leaves its share there.
-	needed, places := map[uint64]int64{outside.Dev: total}, map[uint64]string{}
+	needed, places := map[uint64]int64{uint64(outside.Dev): total}, map[uint64]string{}
 	for _, t := range tablespaces {
 		var bytes int64
 		var location syscall.Stat_t
@@ -131,11 +132,11 @@ func (s *standby) checkSpace(ctx context.Context, tablespaces []tablespace) erro
 		if err := errors.Join(err, syscall.Stat(t.local, &location)); err != nil {
 			return err
 		}
-		needed[outside.Dev] -= bytes
-		needed[location.Dev] += bytes
-		places[location.Dev] = filepath.Join(t.local, t.VersionDir)
+		needed[uint64(outside.Dev)] -= bytes
+		needed[uint64(location.Dev)] += bytes
+		places[uint64(location.Dev)] = filepath.Join(t.local, t.VersionDir)
 	}
-	places[outside.Dev] = dir
+	places[uint64(outside.Dev)] = dir
 	for device, place := range places {
 		var disk syscall.Statfs_t
 		if err := syscall.Statfs(filepath.Dir(place), &disk); err != nil {
@@ -237,7 +238,7 @@ func (in *instance) install(next server, p phase) error {
 	if err := os.Rename(dir, dir+suffix); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	if err := errors.Join(os.Rename(next.data, dir), syncDir(filepath.Dir(dir))); err != nil {
+	if err := errors.Join(os.Rename(next.data, dir), platform.SyncDir(filepath.Dir(dir))); err != nil {
 		return err
 	}
 	in.forgetWritten()

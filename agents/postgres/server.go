@@ -16,6 +16,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // server is the set of PostgreSQL processes on one data directory. It has no state, because the processes outlive the agent, and an operator may start them too.
@@ -209,7 +211,7 @@ func (s server) rotateLog() error {
 func (s server) run(ctx context.Context, program string, args ...string) (string, error) {
 	cmd := exec.CommandContext(ctx, filepath.Join(s.bin, program), args...)
 	var stderr bytes.Buffer
-	cmd.Dir, cmd.Env, cmd.Stderr, cmd.SysProcAttr = "/", environment(), &stderr, &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
+	cmd.Dir, cmd.Env, cmd.Stderr, cmd.SysProcAttr = "/", environment(), &stderr, platform.DependentChild()
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	cmd.WaitDelay = queryTimeout
 	out, err := cmd.Output()

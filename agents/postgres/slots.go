@@ -10,6 +10,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -213,7 +214,7 @@ func (s *standby) installSlots(files map[string][]byte) error {
 		if _, err := writeFile(dir+".tmp/state", string(content)); err != nil {
 			return err
 		}
-		if err := errors.Join(os.Rename(dir+".tmp", dir), syncDir(s.server.path("pg_replslot"))); err != nil {
+		if err := errors.Join(os.Rename(dir+".tmp", dir), platform.SyncDir(s.server.path("pg_replslot"))); err != nil {
 			return err
 		}
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/google/renameio/v2"
 
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -84,7 +85,7 @@ func (in *instance) update(change func(*state)) error {
 		return err
 	}
 	if !exists(in.dir) {
-		if err := errors.Join(os.MkdirAll(in.dir, 0o700), syncDir(filepath.Dir(in.dir))); err != nil {
+		if err := errors.Join(os.MkdirAll(in.dir, 0o700), platform.SyncDir(filepath.Dir(in.dir))); err != nil {
 			return err
 		}
 	}
@@ -104,15 +105,7 @@ func writeFile(path, content string) (changed bool, err error) {
 	if err := renameio.WriteFile(path, []byte(content), 0o600, renameio.WithTempDir(dir)); err != nil {
 		return false, err
 	}
-	return true, syncDir(dir)
-}
-
-func syncDir(dir string) error {
-	f, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(f.Sync(), f.Close())
+	return true, platform.SyncDir(dir)
 }
 
 func exists(path string) bool {

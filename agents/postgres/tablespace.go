@@ -14,6 +14,8 @@ import (
 	"syscall"
 
 	"github.com/google/renameio/v2"
+
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // Tablespaces
@@ -239,5 +241,5 @@ func (l tablespaceLink) move(version, location string) error {
 	if err := os.Rename(filepath.Join(l.location, version), to); err != nil {
 		return err
 	}
-	return errors.Join(syncDir(location), renameio.Symlink(location, l.path), syncDir(filepath.Dir(l.path)))
+	return errors.Join(platform.SyncDir(location), renameio.Symlink(location, l.path), platform.SyncDir(filepath.Dir(l.path)))
 }

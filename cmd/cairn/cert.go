@@ -12,13 +12,13 @@ import (
 	"strings"
 	"time"
 
-	"github.com/google/renameio/v2"
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 
 	"github.com/cairndb/cairn/api/accesspb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/authn"
 	"github.com/cairndb/cairn/node/pki"
 )
@@ -112,7 +112,7 @@ func issueCertificate(ctx context.Context, conn *grpc.ClientConn, user, dir stri
 		return resp.Record, writeTar(stdout, files)
 	}
 	for name, data := range files {
-		if err := renameio.WriteFile(filepath.Join(home, name), data, 0o600, renameio.WithTempDir(home), renameio.WithStaticPermissions(0o600)); err != nil {
+		if err := platform.WriteSecret(filepath.Join(home, name), data); err != nil {
 			return nil, err
 		}
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node"
 	"github.com/cairndb/cairn/node/membership"
 )
@@ -44,23 +45,26 @@ func newDemo(e env) *cobra.Command {
 		if *nodes < 1 || *nodes > maxDemoNodes {
 			return &usageError{[]error{fmt.Errorf("--nodes: invalid number %d (valid: 1 to %d)", *nodes, maxDemoNodes)}}
 		}
+		if err := platform.CheckNode(); err != nil {
+			return err
+		}
+		signal.Ignore(syscall.SIGPIPE)                                 // keep running when the reader of the output exits
+		ctx, stop := signal.NotifyContext(c.Context(), syscall.SIGHUP) // clean up when the terminal is closed
+		defer stop()
 		if *database != "" {
-			return runDatabaseDemo(c.Context(), e.out, *database, *nodes)
+			return runDatabaseDemo(ctx, e.out, *database, *nodes)
 		}
 		logger := slog.New(slog.DiscardHandler)
 		if *logs {
 			logger = slog.New(slog.NewTextHandler(e.err, nil))
 		}
-		return runDemo(c.Context(), e.out, logger, *nodes, *bound)
+		return runDemo(ctx, e.out, logger, *nodes, *bound)
 	}
 	c.AddCommand(newDemoKill(e))
 	return c
 }
 
 func runDemo(ctx context.Context, out io.Writer, logger *slog.Logger, count int, keyspace string) (err error) {
-	signal.Ignore(syscall.SIGPIPE)                         // keep running when the reader of the output exits
-	ctx, stop := signal.NotifyContext(ctx, syscall.SIGHUP) // delete the stores when the terminal is closed
-	defer stop()
 	dir, err := os.MkdirTemp("", "cairn-demo-")
 	if err != nil {
 		return fmt.Errorf("demo: create directory for the stores: %w", err)

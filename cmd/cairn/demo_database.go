@@ -13,7 +13,6 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"syscall"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -22,6 +21,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/freeport"
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 const (
@@ -116,7 +116,7 @@ func (d *demoDatabase) run(ctx context.Context, p *demoProcess) error {
 		"--listen", p.Endpoint, "--cairn", p.Address, "--join", strings.Join(d.addresses, ","))
 	c.Env = append(os.Environ(), tokenEnv+"=") // a token would make the demo secure
 	c.Stdout, c.Stderr = log, log
-	c.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL} // Ctrl-C reaches only this process, which then kills the others
+	c.SysProcAttr = platform.DependentChild() // Ctrl-C reaches only this process, which then kills the others
 	if err := c.Start(); err != nil {
 		return err
 	}

@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -55,9 +56,11 @@ func TestDatabaseDemo(t *testing.T) {
 	if stdout, stderr, code := cairn(t, nil, "demo", "kill", "--busiest"); code != exitOK || !strings.Contains(stdout, "killed demo") {
 		t.Errorf("demo kill --busiest: exit code %d, %q, %q", code, stdout, stderr)
 	}
-	stop()
-	if code := <-exit; code != exitOK {
-		t.Errorf("demo: got exit code %d, want 0", code)
+	if err := syscall.Kill(os.Getpid(), syscall.SIGHUP); err != nil { // the terminal is closed
+		t.Fatal(err)
+	}
+	if code := <-exit; code != exitOK || ctx.Err() != nil {
+		t.Errorf("demo: got exit code %d, context error %v; want 0 before the deadline", code, ctx.Err())
 	}
 }
 

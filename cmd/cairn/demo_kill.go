@@ -9,12 +9,12 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/cairndb/cairn/api/clusterpb"
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // demoProcess is an entry of demoFile.
@@ -79,7 +79,7 @@ func killDemoProcess(ctx context.Context, e env, name string) error {
 		return fmt.Errorf("no process %q is running (running: %s)", name, strings.Join(demoNames(running), ", "))
 	}
 	victim, killed := running[at], time.Now()
-	if err := syscall.Kill(victim.PID, syscall.SIGKILL); err != nil {
+	if err := platform.Kill(victim.PID); err != nil {
 		return fmt.Errorf("kill %s (process %d): %w", victim.Name, victim.PID, err)
 	}
 	fmt.Fprintf(e.out, "killed %s (process %d), which led %d of %d shards\n", victim.Name, victim.PID, leads[victim.Endpoint], demoShards)
@@ -102,7 +102,7 @@ func runningDemo() (all []demoProcess) {
 		return nil
 	}
 	return slices.DeleteFunc(all, func(p demoProcess) bool {
-		args, err := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", p.PID))
+		args, err := platform.CommandLine(p.PID)
 		return err != nil || !strings.Contains(string(args), "\x00--dir\x00"+p.Dir+"\x00")
 	})
 }

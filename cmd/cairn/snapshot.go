@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"runtime"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -19,6 +19,7 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/recoverypb"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/maintenance"
 )
 
@@ -123,7 +124,7 @@ func writeSnapshot(path string, write func(*os.File) error) error {
 	if err := write(f); err != nil {
 		return err
 	}
-	if err := f.Sync(); err != nil {
+	if err := errors.Join(f.Sync(), f.Close()); err != nil { // Windows cannot rename an open file
 		return err
 	}
 	return maintenance.PlaceSnapshot(part, path)
@@ -137,7 +138,7 @@ func lockPart(part string) (unlock func(), err error) {
 	if err != nil {
 		return nil, err
 	}
-	busy := errors.Is(syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB), syscall.EWOULDBLOCK)
+	busy := errors.Is(platform.TryLock(f), platform.ErrLocked)
 	opened, _ := f.Stat() // after an error, SameFile is false
 	named, _ := os.Stat(name)
 	if busy || !os.SameFile(opened, named) { // the previous holder may have removed the file since it was opened
@@ -147,6 +148,9 @@ func lockPart(part string) (unlock func(), err error) {
 	return func() {
 		_ = os.Remove(name) // a leftover is harmless
 		_ = f.Close()
+		if runtime.GOOS == "windows" {
+			_ = os.Remove(name) // Windows removes a file only if no process has it open
+		}
 	}, nil
 }
 

@@ -10,6 +10,8 @@ import (
 	"runtime"
 	"syscall"
 	"time"
+
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // launchedEnv tells a node that a launcher has started it. Its value is the version of the launcher.
@@ -69,8 +71,8 @@ func runChild(ctx context.Context, path, store string, started launch) (code int
 	cmd := exec.Command(path, os.Args[1:]...)
 	cmd.Env, cmd.Stdout, cmd.Stderr = append(os.Environ(), launchedEnv+"="+version), os.Stdout, os.Stderr
 	// In its own group, the child gets a terminal's Ctrl-C only once. It must not outlive a launcher that is killed.
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
-	runtime.LockOSThread() // Pdeathsig is sent when the parent's thread ends
+	cmd.SysProcAttr = platform.DependentChild()
+	runtime.LockOSThread() // the child is killed when this thread ends
 	defer runtime.UnlockOSThread()
 	if err := cmd.Start(); err != nil {
 		return exitFailed, err

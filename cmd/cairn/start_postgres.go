@@ -11,9 +11,9 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
-	"syscall"
 	"time"
 
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/shards"
 )
 
@@ -69,12 +69,12 @@ func (a *postgresAgent) supervise(ctx context.Context, log *slog.Logger) {
 }
 
 func (a *postgresAgent) run(logFile string) error {
-	out, err := os.OpenFile(logFile, os.O_WRONLY|os.O_CREATE|os.O_APPEND|syscall.O_NOFOLLOW, 0o644)
+	out, err := os.OpenFile(logFile, os.O_WRONLY|os.O_CREATE|os.O_APPEND|platform.NoFollow, 0o644)
 	if err != nil {
 		return err
 	}
 	defer out.Close()
 	cmd := exec.Command(a.program, "run", a.file)
-	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = out, out, &syscall.SysProcAttr{Setsid: true}
+	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = out, out, platform.OwnSession()
 	return cmd.Run()
 }

@@ -15,11 +15,12 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/google/renameio/v2"
+	renameio "github.com/google/renameio/v2/maybe"
 
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/daemon"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node"
 )
 
@@ -124,12 +125,12 @@ func binaryPath(dir, v string) string {
 	return path
 }
 
-// ownBinary returns a path of this process's binary, also if its file has been replaced.
+// ownBinary returns a path of this process's binary. On Linux, the path is valid even if the file has been replaced.
 func ownBinary() string {
 	const running = "/proc/self/exe"
 	path, _ := os.Executable()
 	a, errA := os.Stat(path)
-	if b, errB := os.Stat(running); errA != nil || errB != nil || !os.SameFile(a, b) {
+	if b, errB := os.Stat(running); errB == nil && (errA != nil || !os.SameFile(a, b)) {
 		return running
 	}
 	return path
@@ -177,8 +178,8 @@ func (p *process) restart(ctx context.Context) error {
 		limited, cancel := context.WithTimeout(ctx, restartCommandTimeout)
 		defer cancel()
 		cmd := exec.CommandContext(limited, "/bin/sh", "-c", p.command)
-		cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = os.Stderr, os.Stderr, &syscall.SysProcAttr{Setpgid: true}
-		cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+		cmd.Stdout, cmd.Stderr, cmd.SysProcAttr = os.Stderr, os.Stderr, platform.OwnGroup()
+		cmd.Cancel = func() error { return platform.Kill(-cmd.Process.Pid) }
 		if err := cmd.Run(); err != nil && ctx.Err() == nil {
 			l, _ := readLaunch(p.store)
 			l.Failure = fmt.Sprintf("restarted, but its --restart-command failed: %v", err)

@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -21,6 +20,7 @@ import (
 	"github.com/cairndb/cairn/api/eventpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/client"
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -48,9 +48,8 @@ func newCluster(t *testing.T, size int, open func(*node) (shard.Storage, func())
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
 	t.Cleanup(cancel)
 	c := &cluster{t: t, ctx: ctx, open: open}
-	host := fmt.Sprintf("127.%d.%d.%d", 1+rand.N(250), rand.N(250), 1+rand.N(250)) // so that the ports stay free while a node is down
-	for i := range size {
-		n := &node{dir: t.TempDir(), address: fmt.Sprint(host, ":", 17400+i), endpoint: fmt.Sprint(host, ":", 17500+i)}
+	for range size {
+		n := &node{dir: t.TempDir(), address: freeport.Address(t), endpoint: freeport.Address(t)}
 		conn, err := grpc.NewClient(n.address, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
 		c.check(err)
 		t.Cleanup(func() { _ = conn.Close() })

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"net"
 	"os"
 	"path/filepath"
@@ -24,6 +23,7 @@ import (
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/client"
 	"github.com/cairndb/cairn/examples/shardkv"
+	"github.com/cairndb/cairn/internal/freeport"
 	"github.com/cairndb/cairn/shard"
 )
 
@@ -79,7 +79,7 @@ func startDatabase(t *testing.T, n int, shards uint32) ([]*process, *shardkv.Cli
 	var join []string
 	ps := make([]*process, n)
 	for i := range ps {
-		ps[i] = &process{dir: t.TempDir(), cairn: freeAddress(t), endpoint: freeAddress(t), cairnOnly: i >= 3}
+		ps[i] = &process{dir: t.TempDir(), cairn: freeport.Address(t), endpoint: freeport.Address(t), cairnOnly: i >= 3}
 		join = append(join, ps[i].cairn)
 	}
 	errs := make([]error, n)
@@ -122,10 +122,10 @@ func startDatabase(t *testing.T, n int, shards uint32) ([]*process, *shardkv.Cli
 func TestGroupOfNewClusterHasAllCopies(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	join := []string{freeAddress(t), freeAddress(t), freeAddress(t)}
+	join := []string{freeport.Address(t), freeport.Address(t), freeport.Address(t)}
 	var all sync.WaitGroup
 	for _, address := range join {
-		p := &process{dir: t.TempDir(), cairn: address, endpoint: freeAddress(t), join: join}
+		p := &process{dir: t.TempDir(), cairn: address, endpoint: freeport.Address(t), join: join}
 		t.Cleanup(func() { p.stop(t) })
 		all.Go(func() {
 			if err := errors.Join(p.start(ctx), createWithThreeCopies(ctx, address)); err != nil {
@@ -191,16 +191,6 @@ func replicated(ctx context.Context, address string, voters int) bool {
 		}
 	}
 	return true
-}
-
-// freeAddress returns a free port of a random loopback address, so that no other test takes it while a process restarts.
-func freeAddress(t *testing.T) string {
-	l, err := net.Listen("tcp", fmt.Sprintf("127.1.%d.%d:0", rand.IntN(256), 1+rand.IntN(254)))
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer l.Close()
-	return l.Addr().String()
 }
 
 const testKeys = 100
@@ -276,7 +266,7 @@ func TestShardsFollowNodes(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 	write(t, ctx, kv, 0)
-	added := &process{dir: t.TempDir(), cairn: freeAddress(t), endpoint: freeAddress(t), join: ps[0].join}
+	added := &process{dir: t.TempDir(), cairn: freeport.Address(t), endpoint: freeport.Address(t), join: ps[0].join}
 	if err := added.start(ctx); err != nil {
 		t.Fatal(err)
 	}

@@ -1,8 +1,6 @@
 package openfiles
 
 import (
-	"math"
-	"syscall"
 	"time"
 )
 
@@ -25,10 +23,3 @@ const (
 	// warnInterval keeps a flood of connections from flooding the log.
 	warnInterval = time.Minute
 )
-
-// Limit returns how many files the process may open.
-func Limit() int {
-	limit := syscall.Rlimit{Cur: math.MaxInt32}
-	_ = syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit) // fails only for invalid arguments
-	return int(min(limit.Cur, math.MaxInt32))
-}

@@ -3,6 +3,8 @@ package openfiles
 import (
 	"log/slog"
 	"net"
+
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 type listener struct {
@@ -18,7 +20,7 @@ type conn struct {
 // Listener limits the connections of an auxiliary listener, such as one for health checks, to a small share of the open
 // files. A connection counts as used when it has sent something.
 func Listener(l net.Listener, logger *slog.Logger) net.Listener {
-	half := min(Limit()/auxiliaryShare, auxiliaryMax)
+	half := min(platform.MaxOpenFiles()/auxiliaryShare, auxiliaryMax)
 	return listener{l, NewTable(half, half, logger)}
 }
 

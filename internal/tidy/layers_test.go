@@ -18,7 +18,7 @@ var layers = []struct {
 	{layer: 0, packages: []string{"api"}},
 	{layer: 0, packages: []string{"internal/freeport", "internal/histogram", "internal/invariants", "internal/tidy"}},
 	{layer: 0, packages: []string{"internal/base"}},
-	{layer: 0, packages: []string{"internal/openfiles"}},
+	{layer: 0, packages: []string{"internal/openfiles", "internal/platform"}},
 	{layer: 1, packages: []string{"internal/caller"}},
 	{layer: 1, packages: []string{"kv", "raftgroup", "transport", "allocator"}},
 	{layer: 1, packages: []string{"shard"}, sees: []string{"api"}},
@@ -30,8 +30,8 @@ var layers = []struct {
 	{layer: 3, packages: []string{"linearizability", "linearizability/growth"}, sees: []string{"internal", "api"}},
 	{layer: 3, packages: []string{"node/recorder"}},
 	{layer: 4, packages: []string{"examples/shardkv"}, sees: []string{"api", "client", "shard"}},
-	{layer: 4, packages: []string{"agents/postgres"}, sees: []string{"shard"}},
-	{layer: 4, packages: []string{"agents/etcd"}, sees: []string{"api", "client", "shard"}},
+	{layer: 4, packages: []string{"agents/postgres"}, sees: []string{"shard", "internal/platform"}},
+	{layer: 4, packages: []string{"agents/etcd"}, sees: []string{"api", "client", "shard", "internal/platform"}},
 	{layer: 4, packages: []string{"node/store"}},
 	{layer: 4, packages: []string{"node/sysrecords"}},
 	{layer: 4, packages: []string{"node/events"}},
@@ -65,9 +65,10 @@ var layers = []struct {
 
 // sameLayer lists permitted imports within a layer.
 var sameLayer = map[string][]string{
-	"cmd":           {"examples"}, // cmd/shardkv is the program of examples/shardkv
-	"internal/base": {"api", "internal/invariants"},
-	"internal/tidy": {"internal/base"},
+	"cmd":                {"examples"}, // cmd/shardkv is the program of examples/shardkv
+	"internal/base":      {"api", "internal/invariants"},
+	"internal/openfiles": {"internal/platform"},
+	"internal/tidy":      {"internal/base"},
 }
 
 // raftValues are the packages of Raft that contain only values and pure functions.
@@ -131,6 +132,7 @@ func ruleLayers(t *tree) (found []finding) {
 			to, toEntry, _ := layerOf(dir)
 			switch {
 			case toEntry == entry:
+			case s.test && dir == "internal/freeport": // any test may reserve ports
 			case to == layer && !underAny(dir, sameLayer[entry]):
 				found = append(found, t.at(spec.Pos(), "%s imports %s of the same layer L%d: declare an interface for it, and connect both in node", s.dir, dir, layer))
 			case to > layer:

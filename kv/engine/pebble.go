@@ -16,6 +16,7 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/cairndb/cairn/internal/openfiles"
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // PebbleConfig configures a Pebble engine.
@@ -176,7 +177,7 @@ func (p *Pebble) flockDir() error {
 	if err != nil {
 		return nil
 	}
-	if err := syscall.Flock(int(dir.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); errors.Is(err, syscall.EAGAIN) {
+	if err := platform.TryLock(dir); errors.Is(err, platform.ErrLocked) {
 		return errors.Join(err, dir.Close())
 	}
 	p.dir = dir
@@ -185,8 +186,8 @@ func (p *Pebble) flockDir() error {
 
 func (p *Pebble) funlockDir() {
 	if p.dir != nil {
-		_ = syscall.Flock(int(p.dir.Fd()), syscall.LOCK_UN) // a child process that is starting shares the descriptor
-		_ = p.dir.Close()                                   // it was only read
+		_ = platform.Unlock(p.dir) // a child process that is starting shares the descriptor
+		_ = p.dir.Close()          // it was only read
 	}
 }
 
@@ -229,7 +230,7 @@ func (p *Pebble) options() *pebble.Options {
 		FS:                      &logFS{FS: p.cfg.FS, p: p},
 		Comparer:                comparer,
 		Cache:                   p.cache,
-		MaxOpenFiles:            min(openTablesMax, openfiles.Limit()/openfiles.StoreShare),
+		MaxOpenFiles:            min(openTablesMax, platform.MaxOpenFiles()/openfiles.StoreShare),
 		MemTableSize:            memtableBytes,
 		FormatMajorVersion:      storeFormat,
 		BlockPropertyCollectors: []func() pebble.BlockPropertyCollector{newRevisionCollector},

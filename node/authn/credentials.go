@@ -16,13 +16,12 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/google/renameio/v2"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/internal/openfiles"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/node/pki"
 )
 
@@ -66,7 +65,7 @@ func Open(cfg Config) (*Credentials, error) {
 		cfg.Earliest = cfg.Now
 	}
 	c := &Credentials{cfg: cfg, token: pki.NewToken(), certified: make(chan struct{}), changed: make(chan struct{}, 1), slots: newSlots()}
-	c.conns.files = openfiles.Limit()
+	c.conns.files = platform.MaxOpenFiles()
 	c.certify = sync.OnceFunc(func() { close(c.certified) })
 	state, err := c.readState()
 	if err != nil {
@@ -132,10 +131,11 @@ func (c *Credentials) writeState(state *trustpb.NodeState) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
-	if err := renameio.WriteFile(c.statePath(), raw, 0o600, renameio.WithTempDir(dir)); err != nil {
+	if err := platform.WriteSecret(c.statePath(), raw); err != nil {
 		return err
 	}
-	return errors.Join(syncDir(dir), syncDir(c.cfg.StoreDir)) // the key must be durable before the cluster records it
+	// The key must be durable before the cluster records it.
+	return errors.Join(platform.SyncDir(dir), platform.SyncDir(c.cfg.StoreDir))
 }
 
 // RestoreFile writes the node's file again if it was deleted. Otherwise its keys would be lost at the next restart.
@@ -152,14 +152,6 @@ func (c *Credentials) RestoreFile() {
 		c.cfg.Logger.Error("cannot restore the node's credentials, which were deleted: do not restart the node",
 			"file", c.statePath(), "error", err)
 	}
-}
-
-func syncDir(path string) error {
-	dir, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
 }
 
 // ensureKeys creates the keys of a state that has none.

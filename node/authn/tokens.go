@@ -9,12 +9,11 @@ import (
 	"slices"
 	"time"
 
-	"github.com/google/renameio/v2"
-
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/api/trustpb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/caller"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/meta/liveness"
 	"github.com/cairndb/cairn/node/pki"
 	"github.com/cairndb/cairn/node/sysrecords"
@@ -64,7 +63,7 @@ func (a *Authority) putFounderToken(txn *sysrecords.Txn) error {
 	if cfg.Token != "" {
 		return nil
 	}
-	return renameio.WriteFile(filepath.Join(cfg.StoreDir, TokenFile), []byte(t.Text()+"\n"), 0o600, renameio.WithTempDir(cfg.StoreDir))
+	return platform.WriteSecret(filepath.Join(cfg.StoreDir, TokenFile), []byte(t.Text()+"\n"))
 }
 
 // openTokens reads the open tokens, and the number of removed nodes.

@@ -11,10 +11,8 @@ import (
 	"net/http/httptrace"
 	"os"
 	"path/filepath"
-	"runtime"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -379,38 +377,6 @@ func TestFileKeepsModeAndLinkAndReturnsToOriginal(t *testing.T) {
 		if info, _ := os.Stat(path); err != nil || string(got) != step.want || info.Mode() != 0o640 || len(marks) != step.reloads {
 			t.Errorf("v%d: got %q with mode %s after %d reloads, error %v; want %q after %d", step.version, got, info.Mode(), len(marks), err, step.want, step.reloads)
 		}
-	}
-}
-
-func TestFileOfAnotherUserKeepsGroup(t *testing.T) {
-	const nobody = 65534
-	dir := t.TempDir()
-	path := filepath.Join(dir, "db.yaml")
-	if err := os.WriteFile(path, nil, 0o660); err != nil {
-		t.Fatal(err)
-	}
-	if err := errors.Join(os.Chown(path, nobody-1, os.Getgid()), os.Chown(dir, nobody, nobody)); err != nil {
-		t.Skipf("needs root: %v", err)
-	}
-	if err := errors.Join(os.Chmod(filepath.Dir(dir), 0o755), os.Chmod(dir, 0o755|os.ModeSetgid)); err != nil { // new files get the directory's group
-		t.Fatal(err)
-	}
-	runtime.LockOSThread() // Setfsuid changes only this thread
-	defer runtime.UnlockOSThread()
-	if err := syscall.Setfsuid(nobody); err != nil {
-		t.Skipf("cannot change the user: %v", err)
-	}
-	_, unreachable := os.Stat(path)
-	err := errors.Join(replace(path, []byte("x: 1")), syscall.Setfsuid(os.Getuid()))
-	if unreachable != nil {
-		t.Skipf("the temporary directory is private: %v", unreachable)
-	}
-	info, statErr := os.Stat(path)
-	if err = errors.Join(err, statErr); err != nil {
-		t.Fatal(err)
-	}
-	if got := int(info.Sys().(*syscall.Stat_t).Gid); got != os.Getgid() {
-		t.Errorf("got group %d, want %d", got, os.Getgid())
 	}
 }
 

@@ -10,10 +10,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"syscall"
 
-	"github.com/google/renameio/v2"
-
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/meta/config"
 	"github.com/cairndb/cairn/shard"
 )
@@ -58,7 +56,7 @@ func (f *File) Configure(ctx context.Context, c shard.Config) error {
 		if err = writeState(f.state+reloadSuffix, nil); err == nil && content == nil {
 			err = os.Remove(path)
 		} else if err == nil {
-			err = replace(path, content)
+			err = platform.ReplaceFile(path, content)
 		}
 	}
 	if err == nil && f.Reload != "" && exists(f.state+reloadSuffix) {
@@ -83,24 +81,6 @@ func (f *File) keepOriginal(content []byte, present bool) error {
 		return writeState(f.state+originalSuffix, content)
 	}
 	return writeState(f.state+absentSuffix, nil)
-}
-
-func replace(path string, content []byte) error {
-	tmp, err := renameio.NewPendingFile(path, renameio.WithTempDir(filepath.Dir(path)), renameio.WithPermissions(0o600), renameio.WithExistingPermissions())
-	if err != nil {
-		return err
-	}
-	defer func() { _ = tmp.Cleanup() }()
-	if old, err := os.Stat(path); err == nil {
-		owner := old.Sys().(*syscall.Stat_t)
-		if tmp.Chown(int(owner.Uid), int(owner.Gid)) != nil { // only root may change the owner
-			_ = tmp.Chown(-1, int(owner.Gid)) // only a member of the group may
-		}
-	}
-	if _, err := tmp.Write(content); err != nil {
-		return err
-	}
-	return tmp.CloseAtomicallyReplace()
 }
 
 // content returns what the file should contain, or nil if it should not exist.

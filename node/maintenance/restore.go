@@ -19,6 +19,7 @@ import (
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/kv/archive"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/eval"
@@ -132,15 +133,7 @@ func PlaceSnapshot(work, path string) error {
 	if err := os.Rename(work, filepath.Clean(path)); err != nil {
 		return err
 	}
-	parent, err := os.Open(filepath.Dir(filepath.Clean(path)))
-	if err != nil {
-		return err
-	}
-	err = parent.Sync()
-	if cerr := parent.Close(); err == nil {
-		err = cerr
-	}
-	return err
+	return platform.SyncDir(filepath.Dir(filepath.Clean(path)))
 }
 
 // fill writes the store. The identity, which makes it valid, is written last.

@@ -5,11 +5,10 @@ import (
 	"runtime"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/internal/histogram"
+	"github.com/cairndb/cairn/internal/platform"
 	"github.com/cairndb/cairn/kv/engine"
 	"github.com/cairndb/cairn/kv/keys"
 	"github.com/cairndb/cairn/node/store"
@@ -30,7 +29,7 @@ type Gauges struct {
 	normal    normal
 	sized     base.Instant  // when the sizes were read; 0: never
 	bytes     uint64        // of the replicas' data
-	disk      unix.Statfs_t // of the store's file system
+	disk      platform.Disk // of the store's file system
 }
 
 // lates is the number of readings in which a delay counts, a few seconds.
@@ -47,7 +46,7 @@ type GaugesConfig struct {
 
 // NewGauges returns Gauges that measure from now on.
 func NewGauges(cfg GaugesConfig) *Gauges {
-	return &Gauges{cfg: cfg, syncs: histogram.NewWindow(cfg.Store.Syncs()), puts: histogram.NewWindow(cfg.Puts), at: cfg.Store.Now(), cpu: cpuTime()}
+	return &Gauges{cfg: cfg, syncs: histogram.NewWindow(cfg.Store.Syncs()), puts: histogram.NewWindow(cfg.Puts), at: cfg.Store.Now(), cpu: platform.CPUTime()}
 }
 
 // Load reads all gauges. late is how late the caller's own timer was.
@@ -63,7 +62,7 @@ func (g *Gauges) Load(late time.Duration) *metapb.NodeLoad {
 		SnapshotsSending: sn.Sending, SnapshotsReceiving: sn.Receiving, SnapshotBytesPerSecond: uint64(float64(moved-g.snapshots) / elapsed.Seconds()),
 	}
 	g.snapshots = moved
-	cpu := cpuTime()
+	cpu := platform.CPUTime()
 	l.CpuPermille = uint32(1000 * (cpu - g.cpu) / elapsed / time.Duration(runtime.NumCPU()))
 	g.cpu = cpu
 
@@ -82,7 +81,7 @@ func (g *Gauges) Load(late time.Duration) *metapb.NodeLoad {
 	}
 	l.PutNormalMicros = int64(g.normal.micros)
 	g.readSizes(now)
-	l.Bytes, l.DiskUsed, l.DiskBytes = g.bytes, (g.disk.Blocks-g.disk.Bfree)*uint64(g.disk.Bsize), g.disk.Blocks*uint64(g.disk.Bsize)
+	l.Bytes, l.DiskUsed, l.DiskBytes = g.bytes, g.disk.Used, g.disk.Total
 	return l
 }
 
@@ -96,26 +95,7 @@ func (g *Gauges) readSizes(now base.Instant) {
 	if n, err := g.cfg.Engine.Size(all); err == nil {
 		g.bytes = n
 	}
-	var disk unix.Statfs_t
-	if unix.Statfs(g.cfg.StoreDir, &disk) == nil {
+	if disk, err := platform.DiskOf(g.cfg.StoreDir); err == nil {
 		g.disk = disk
 	}
-}
-
-// DiskBytes returns the size of the file system that has dir; 0 if it is unknown.
-func DiskBytes(dir string) uint64 {
-	var disk unix.Statfs_t
-	if unix.Statfs(dir, &disk) != nil {
-		return 0
-	}
-	return disk.Blocks * uint64(disk.Bsize)
-}
-
-// cpuTime returns the CPU time that this process has used.
-func cpuTime() time.Duration {
-	var u unix.Rusage
-	if unix.Getrusage(unix.RUSAGE_SELF, &u) != nil {
-		return 0 // it cannot fail for the process itself
-	}
-	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/internal/caller"
 	"github.com/cairndb/cairn/internal/openfiles"
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // This file finds out who is at the other end of a connection, and passes that to the gRPC and HTTP servers.
@@ -70,7 +71,7 @@ type doorway struct {
 }
 
 func newDoorway(a Acceptor, logger *slog.Logger) doorway {
-	files := openfiles.Limit()
+	files := platform.MaxOpenFiles()
 	slots := openfiles.NewTable(files/openfiles.ClientsShare, files/openfiles.SpareShare, logger)
 	return doorway{insecure.NewCredentials(), a, new(sync.Map), slots, newBacklog(logger)}
 }

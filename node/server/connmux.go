@@ -9,9 +9,8 @@ import (
 	"syscall"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/cairndb/cairn/internal/openfiles"
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // connMux distributes the connections of a listener to two servers by the first bytes from the client: gRPC begins with HTTP/2's preface,
@@ -193,12 +192,9 @@ func peek(c net.Conn) (p protocol, err error) {
 	var first [len(preface)]byte
 	var failed error
 	err = raw.Read(func(fd uintptr) (decided bool) {
-		n, _, err := unix.Recvfrom(int(fd), first[:], unix.MSG_PEEK|unix.MSG_DONTWAIT)
-		for errors.Is(err, unix.EINTR) {
-			n, _, err = unix.Recvfrom(int(fd), first[:], unix.MSG_PEEK|unix.MSG_DONTWAIT)
-		}
+		n, err := platform.Peek(fd, first[:])
 		switch {
-		case errors.Is(err, unix.EAGAIN):
+		case errors.Is(err, syscall.EAGAIN):
 			return false // Read waits for data
 		case err != nil:
 			failed = err

@@ -1,32 +1,15 @@
 package store
 
 import (
-	"fmt"
 	"sync"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/internal/platform"
 )
 
-// Now returns the time of CLOCK_BOOTTIME. Unlike Go's monotonic clock, it includes the time during which the machine was suspended. Cairn
-// relies only on its rate.
-func Now() base.Instant {
-	var ts unix.Timespec
-	if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts); err != nil {
-		panic("this machine has no CLOCK_BOOTTIME: " + err.Error())
-	}
-	return base.Instant(ts.Nano())
-}
-
-// CheckClock reports whether the machine has CLOCK_BOOTTIME. Without it, a node would not know when its leases expire.
-func CheckClock() error {
-	var ts unix.Timespec
-	if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts); err != nil {
-		return fmt.Errorf("this machine has no CLOCK_BOOTTIME (%w), which leases rest on: run the node on Linux 2.6.39 or later", err)
-	}
-	return nil
-}
+// Now returns the time since the machine booted, including the time during which it slept. Cairn relies only on the
+// rate of this clock.
+func Now() base.Instant { return base.Instant(platform.SinceBoot()) }
 
 // steadyClock makes a clock monotonic: after a step back it continues from the last value. Otherwise a loop would hold no elections until the
 // clock has caught up. It is safe for concurrent use. If two goroutines read the clock and take the lock in different orders, that is not a

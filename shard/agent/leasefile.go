@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cairndb/cairn/internal/agentwire"
+	"github.com/cairndb/cairn/internal/platform"
 )
 
 // leaseFile keeps the rights in shared memory, where other processes of the database can read them. docs/how-to/agents.md has the layout. Its lock excludes a second
@@ -34,15 +35,14 @@ func openLeaseFile(path string) (_ *leaseFile, err error) {
 		}
 	}()
 	const words = 3 + maxShards + 1
-	fd := int(file.Fd())
-	if err := unix.Flock(fd, unix.LOCK_EX|unix.LOCK_NB); err != nil {
+	if err := platform.TryLock(file); err != nil {
 		return nil, fmt.Errorf("another agent is running: %w", err)
 	}
 	// Writing allocates the blocks, so that a full disk cannot fault a later store.
 	if _, err := file.WriteAt(make([]byte, 8*(words-2)), 8*2); err != nil {
 		return nil, err
 	}
-	mem, err := unix.Mmap(fd, 0, 8*words, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	mem, err := unix.Mmap(int(file.Fd()), 0, 8*words, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 	if err != nil {
 		return nil, err
 	}
@@ -61,14 +61,8 @@ func (f *leaseFile) holds(shard uint32, epoch uint64) bool {
 // close ends all rights. It unlocks explicitly, because the mapping keeps the file open.
 func (f *leaseFile) close() error {
 	f.rights.Clear()
-	return errors.Join(unix.Flock(int(f.file.Fd()), unix.LOCK_UN), f.file.Close())
+	return errors.Join(platform.Unlock(f.file), f.file.Close())
 }
 
 // now reads the clock that all processes of this machine share. It includes the time during which the machine was suspended.
-func now() uint64 {
-	var ts unix.Timespec
-	if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &ts); err != nil {
-		panic("this machine has no CLOCK_BOOTTIME: " + err.Error())
-	}
-	return uint64(ts.Nano())
-}
+func now() uint64 { return uint64(platform.SinceBoot()) }

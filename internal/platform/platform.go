@@ -1,0 +1,64 @@
+// Package platform holds what differs between operating systems, so that other packages need no build constraints.
+//
+// Linux is the system for production. macOS runs nodes for development. Windows runs only clients: the functions that
+// only a node needs exist there so that the cairn command compiles, and CheckNode keeps them from being called.
+//
+// The tests run only on Linux, so keep the files of the other systems small.
+package platform
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"runtime"
+)
+
+// ErrLocked is returned by TryLock if the lock is held through another open file.
+var ErrLocked = errors.New("already locked")
+
+// Disk is the size of a file system, in bytes.
+type Disk struct{ Used, Total uint64 }
+
+// SyncDir makes the entries of a directory durable. It does nothing on Windows, which cannot sync a directory.
+func SyncDir(path string) error {
+	if runtime.GOOS == "windows" {
+		return nil
+	}
+	dir, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	return errors.Join(dir.Sync(), dir.Close())
+}
+
+// WithShortPath calls use with a path of dir that is short enough for the address of a Unix socket. The path is valid
+// until use returns.
+func WithShortPath(dir string, use func(short string) error) error {
+	if runtime.GOOS != "linux" {
+		return withSymlink(dir, use)
+	}
+	f, err := os.Open(dir) // unlike a link, a descriptor needs no writable temporary directory
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	return use(fmt.Sprint("/proc/self/fd/", f.Fd()))
+}
+
+func withSymlink(dir string, use func(short string) error) error {
+	target, err := filepath.Abs(dir)
+	if err != nil {
+		return err
+	}
+	temp, err := os.MkdirTemp("", "cairn-")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(temp)
+	link := filepath.Join(temp, "dir")
+	if err := os.Symlink(target, link); err != nil {
+		return err
+	}
+	return use(link)
+}

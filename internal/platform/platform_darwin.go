@@ -1,0 +1,18 @@
+package platform
+
+import (
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+// bootClock reads mach_continuous_time, which advances during sleep, unlike Linux's clock of the same name.
+// CLOCK_UPTIME_RAW stops during sleep, and CLOCK_MONOTONIC is computed from the wall clock.
+const bootClock = unix.CLOCK_MONOTONIC_RAW
+
+// DependentChild equals OwnGroup. macOS has no parent-death signal, so the child outlives a parent that is killed.
+func DependentChild() *syscall.SysProcAttr { return OwnGroup() }
+
+// CommandLine returns the arguments of a process, each followed by a zero byte. They are preceded by their count and
+// the path of the program, and followed by the environment.
+func CommandLine(pid int) ([]byte, error) { return unix.SysctlRaw("kern.procargs2", pid) }
