@@ -166,6 +166,9 @@ func (n *Node) open() (err error) {
 	if err := os.MkdirAll(n.cfg.StoreDir, 0o755); err != nil {
 		return fmt.Errorf("cannot create the store directory: %w", err)
 	}
+	if err := maintenance.CheckStoreVersion(n.cfg.StoreDir); err != nil {
+		return fmt.Errorf("cannot open the store in %s: %w", n.cfg.StoreDir, err)
+	}
 	eng, err := engine.OpenPebble(engine.PebbleConfig{
 		Dir: n.cfg.StoreDir, CacheBytes: engine.BlockCacheBytes, Logger: n.cfg.Logger, OnFatal: n.fail, Faults: n.faults.disk,
 	})
@@ -230,6 +233,10 @@ func (n *Node) run() error {
 	former, _ := n.registry.Address(n.disk.Node()) // this node's address before this start
 	n.registry.Learn(joined.Nodes...)
 	if err := n.joiner.CheckAlone(n.ctx, former); err != nil {
+		return err
+	}
+	// Release 0.2 would append to the wrong part of the Raft logs if it found log segments but no cluster version.
+	if err := n.disk.SetClusterVersion(base.VersionOldest); err != nil {
 		return err
 	}
 	m, err := n.newMember()

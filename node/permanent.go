@@ -7,6 +7,7 @@ import (
 
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/node/maintenance"
 	"github.com/cairndb/cairn/node/membership"
 	"github.com/cairndb/cairn/node/store"
 	"github.com/cairndb/cairn/raftgroup"
@@ -25,7 +26,8 @@ func IsPermanent(err error) bool {
 		return true
 	}
 	for _, cause := range []error{
-		engine.ErrNewerFormat, engine.ErrFileGone, fs.ErrPermission, syscall.ENOSPC, syscall.EDQUOT, syscall.EROFS,
+		engine.ErrNewerFormat, maintenance.ErrStoreTooOld, engine.ErrFileGone,
+		fs.ErrPermission, syscall.ENOSPC, syscall.EDQUOT, syscall.EROFS,
 	} {
 		if errors.Is(err, cause) {
 			return true

@@ -30,6 +30,9 @@ type Config struct {
 	// campaigns. A leader that hears no quorum for one timeout steps down.
 	ElectionTicks int
 
+	// MaxBatchBytes limits an entry with several commands.
+	MaxBatchBytes uint64
+
 	MaxMessageBytes, MaxApplyBytes, MaxUncommittedBytes, MaxInflightBytes uint64
 	MaxInflightMessages                                                   int
 	LogKeepEntries, LogKeepBytes                                          uint64
@@ -40,6 +43,7 @@ func (c *Config) EnsureDefaults() {
 	c.TickInterval = cmp.Or(c.TickInterval, TickInterval)
 	c.ElectionTicks = cmp.Or(c.ElectionTicks, ElectionTicks)
 	c.MaxMessageBytes = cmp.Or(c.MaxMessageBytes, maxMessageBytes)
+	c.MaxBatchBytes = min(cmp.Or(c.MaxBatchBytes, maxBatchBytes), c.MaxMessageBytes)
 	c.MaxApplyBytes = cmp.Or(c.MaxApplyBytes, maxApplyBytes)
 	c.MaxUncommittedBytes = cmp.Or(c.MaxUncommittedBytes, maxUncommittedBytes)
 	c.MaxInflightBytes = cmp.Or(c.MaxInflightBytes, maxInflightBytes)

@@ -2,6 +2,7 @@ package raftgroup
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -335,7 +336,9 @@ func (w *world) apply(n *testNode) {
 				panic(fmt.Sprintf("n%d %s: entry %d applied after %d", n.id, a.Range, e.GetIndex(), r.applied))
 			}
 			r.applied, r.term = e.GetIndex(), e.GetTerm()
-			w.applyEntry(n, r, e, &out)
+			for _, c := range commandsOf(e, nil) {
+				w.applyCommand(n, r, e, c, &out)
+			}
 		}
 		out.Index = r.applied
 		if len(out.Changes) > 0 {
@@ -347,20 +350,13 @@ func (w *world) apply(n *testNode) {
 	n.applies = nil
 }
 
-func (w *world) applyEntry(n *testNode, r *diskReplica, e *raftpb.Entry, out *Applied) {
-	data := e.GetData()
-	var cc raftpb.ConfChangeV2
+func (w *world) applyCommand(n *testNode, r *diskReplica, e *raftpb.Entry, c Command, out *Applied) {
+	id, cmd := c.ID, c.Data
 	if e.GetType() == raftpb.EntryConfChangeV2 {
-		if err := proto.Unmarshal(data, &cc); err != nil {
+		var cc raftpb.ConfChangeV2
+		if err := proto.Unmarshal(e.GetData(), &cc); err != nil {
 			panic(err)
 		}
-		data = cc.Context
-	}
-	id, cmd, ok := decodeProposal(data)
-	if !ok {
-		return
-	}
-	if e.GetType() == raftpb.EntryConfChangeV2 {
 		next := &metapb.RangeDescriptor{}
 		if err := proto.Unmarshal(cmd, next); err != nil {
 			panic(err)
@@ -498,11 +494,11 @@ func describe(m *Message) string {
 		return fmt.Sprintf("%s at term %d", [...]string{FortifyRequest: "fortify", FortifyGrant: "fortified", FortifyRelease: "released", FortifyQuery: "query", FortifyReleaseAck: "release acknowledged"}[f.Kind], f.Term)
 	}
 	s := raft.DescribeMessage(m.Raft, func(b []byte) string {
-		_, cmd, ok := decodeProposal(b)
-		if !ok {
-			return fmt.Sprintf("%q", b)
+		var commands []string
+		for _, c := range DecodeCommands(nil, b) {
+			commands = append(commands, fmt.Sprintf("%q", c.Data))
 		}
-		return fmt.Sprintf("%q", cmd)
+		return cmp.Or(strings.Join(commands, " "), fmt.Sprintf("%q", b))
 	})
 	return strings.TrimSpace(s)
 }

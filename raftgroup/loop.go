@@ -48,7 +48,6 @@ type Loop struct {
 	earlyVotes map[base.RangeID]earlyVote      // vote requests for ranges that do not exist here yet
 	proposing  []*group                        // groups with proposals of this step
 	tombstones map[base.RangeID]base.ReplicaID // tombstones of this step, not yet visible in the store
-	batchBytes int                             // limits an entry with several commands; 0 if there must be none
 	commands   []Command                       // scratch
 }
 

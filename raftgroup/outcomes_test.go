@@ -158,12 +158,16 @@ func TestProposalsOfStepAreOneAppend(t *testing.T) {
 		ps = append(ps, Proposal{Range: testRange, ID: ProposalID{1, i}, Data: []byte{byte(i)}})
 	}
 	eff := l.step(Events{Proposals: ps})
-	if len(eff.Appends) != 1 || len(eff.Appends[0].Entries) != 20 || !slices.Equal(said(eff), []string{"MsgApp to 2"}) {
+	if len(eff.Appends) != 1 || len(eff.Appends[0].Entries) != 1 || !slices.Equal(said(eff), []string{"MsgApp to 2"}) {
 		t.Fatalf("got %d appends, and messages %v", len(eff.Appends), said(eff))
 	}
-	for i, e := range eff.Appends[0].Entries {
-		if id, cmd, ok := decodeProposal(e.GetData()); !ok || id != (ProposalID{1, uint64(i)}) || cmd[0] != byte(i) {
-			t.Fatalf("entry %d: got %v %v", i, id, cmd)
+	commands := commandsOf(eff.Appends[0].Entries[0], nil)
+	if len(commands) != len(ps) {
+		t.Fatalf("got %d commands, want %d", len(commands), len(ps))
+	}
+	for i, c := range commands {
+		if c.ID != ps[i].ID || c.Data[0] != byte(i) {
+			t.Fatalf("command %d: got %v, want %v", i, c, ps[i])
 		}
 	}
 }

@@ -148,9 +148,6 @@ func commandsOf(e *raftpb.Entry, dst []Command) []Command {
 	return DecodeCommands(dst, data)
 }
 
-// BatchCommands lets the loop put several commands into one entry from now on. All replicas must be able to apply such entries.
-func (l *Loop) BatchCommands() { l.batchBytes = int(min(maxBatchBytes, l.cfg.MaxMessageBytes)) }
-
 // propose handles a proposal. All proposals of a step for a range are passed to Raft together.
 func (l *Loop) propose(p *Proposal) {
 	g := l.group(p.Range)
@@ -214,7 +211,7 @@ func (l *Loop) stepCommands(g *group, ps []Proposal) {
 	}
 	var entries []*raftpb.Entry
 	for rest := ps; len(rest) > 0; {
-		data, n := encodeCommands(rest, l.batchBytes)
+		data, n := encodeCommands(rest, int(l.cfg.MaxBatchBytes))
 		entries, rest = append(entries, &raftpb.Entry{Data: data}), rest[n:]
 	}
 	l.stepEntries(g, entries, ps)

@@ -106,7 +106,7 @@ func (s *story) cluster(t *testing.T, d *datadriven.TestData) {
 	of := arg(t, d, "of", nodes)
 	s.w = newWorld(7)
 	s.w.cut = map[[2]base.NodeID]bool{}
-	s.w.config = func(c *Config) { c.LogKeepEntries = uint64(keep) }
+	s.w.config = func(c *Config) { c.LogKeepEntries, c.MaxBatchBytes = uint64(keep), 1 } // one entry for each command
 	var replicas []base.NodeID
 	for id := 1; id <= nodes; id++ {
 		s.w.addNode(base.NodeID(id))

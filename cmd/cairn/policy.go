@@ -12,7 +12,6 @@ import (
 
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/policy"
 )
 
@@ -50,11 +49,6 @@ func (s *policyScope) get(ctx context.Context, cl clusterpb.ClusterClient) (*clu
 		group, n, err := parseShard(s.shard)
 		if err != nil {
 			return nil, nil, joinUsageErrors(err)
-		}
-		// A node of an older version would ignore the shard, and apply the request to its whole group.
-		v, err := cl.GetClusterVersion(ctx, &clusterpb.GetClusterVersionRequest{})
-		if err := cmp.Or(err, base.ClusterVersion(v.GetVersion()).Require(base.VersionShardPolicies)); err != nil {
-			return nil, nil, err
 		}
 		req.Keyspace, req.Shard = group, &n
 	}

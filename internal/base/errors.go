@@ -41,7 +41,7 @@ func (e *RangeMoved) Error() string {
 }
 
 // SeveralRanges reports that the keys of a request are in several ranges, although it must be in one. The request had no effect. Descriptors are
-// those of the first key's range and of known ranges after it. Clients get it only while the cluster version is below VersionTransactions.
+// those of the first key's range and of known ranges after it.
 type SeveralRanges struct{ Descriptors []*metapb.RangeDescriptor }
 
 func (e *SeveralRanges) Error() string {

@@ -13,21 +13,12 @@ const Release = "0.3.0-dev"
 // Version is the part of a release that decides about compatibility: formats, messages and features change only with it.
 type Version struct{ Major, Minor uint32 }
 
+// VersionOldest is the oldest cluster version in which this release runs. Its formats need no gate.
+var VersionOldest = Version{0, 2}
+
 // Version gates. Code that writes something that older binaries would misread first checks that the cluster version has reached its gate
 // (docs/rfc/0012-rollouts.md).
 var (
-	// VersionFirst is the version of a cluster that has never been finalized.
-	VersionFirst = Version{0, 1}
-	// VersionRollouts allows documents and rollouts. An older leader of `sys` would end a rollout as an unknown operation.
-	VersionRollouts = Version{0, 2}
-	// VersionSecurity allows users, roles and certificates. An older node would ignore them, and serve every caller.
-	VersionSecurity = Version{0, 2}
-	// VersionLogFormats allows log segments, which an older binary would ignore, and entries with several commands, which it cannot apply.
-	VersionLogFormats = Version{0, 2}
-	// VersionShardPolicies allows policies for single shards. An older scheduler would ignore them, and move the shard back.
-	VersionShardPolicies = Version{0, 2}
-	// VersionTransactions allows transactions over several ranges, and the conversion of keyspaces. An older node would stop at their commands.
-	VersionTransactions = Version{0, 2}
 	// VersionPurges lets nodes stop polling the tombstones of keyspaces. An older leader of `sys` would not tell them
 	// of one.
 	VersionPurges = Version{0, 3}
@@ -54,12 +45,12 @@ func ParseRelease(s string) (Version, error) {
 	return Version{uint32(major), uint32(minor)}, nil
 }
 
-// ClusterVersion decodes a stored cluster version. Without one, it returns VersionFirst.
+// ClusterVersion decodes a stored cluster version. Without one, it returns 0.1, the version that stored none.
 func ClusterVersion(stored string) Version {
 	if v, err := ParseRelease(stored + ".0"); err == nil {
 		return v
 	}
-	return VersionFirst
+	return Version{0, 1}
 }
 
 func (v Version) String() string { return fmt.Sprintf("%d.%d", v.Major, v.Minor) }

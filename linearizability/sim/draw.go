@@ -1,7 +1,6 @@
 package sim
 
 import (
-	"slices"
 	"sort"
 	"time"
 
@@ -75,19 +74,17 @@ func Draw(seed uint64, only Only) *Plan {
 	drawCopies(r, p, only)
 	drawShards(r, p, only)
 	drawTxns(p, only)
-	drawLogFormats(p)
+	drawSegmentsAndUpgrade(p)
 	p.FailoverAfter = max(0, between(r, -2*time.Second, 2*time.Second))
 	sort.SliceStable(p.Faults, func(i, j int) bool { return p.Faults[i].At < p.Faults[j].At })
 	return p
 }
 
-// drawLogFormats lets most plans use the new log formats, some of them only from the middle of the run. It draws from a stream of its own.
-func drawLogFormats(p *Plan) {
+// drawSegmentsAndUpgrade draws the size of log segments, and lets some plans finalize an upgrade in the middle of the
+// run. It draws from a stream of its own.
+func drawSegmentsAndUpgrade(p *Plan) {
 	r := base.NewRand(mix(p.Seed + 1<<40))
-	p.SegmentBytes = []int{0, 128, 128, 512, 512, 2048, 2048, 8192}[r.Int63n(8)]
-	if slices.ContainsFunc(p.Workload, crossesRanges) { // they need the new version too
-		p.SegmentBytes = max(p.SegmentBytes, 128)
-	}
+	p.SegmentBytes = []int{128, 128, 128, 512, 512, 2048, 2048, 8192}[r.Int63n(8)]
 	if r.Int63n(4) == 0 {
 		p.FinalizeAt = between(r, 0, p.Length)
 	}
@@ -95,13 +92,10 @@ func drawLogFormats(p *Plan) {
 
 // clusterVersion returns the finalized version that the node knows of.
 func (n *node) clusterVersion() base.Version {
-	if plan := n.w.plan; plan.SegmentBytes == 0 || n.w.now < plan.FinalizeAt+plan.FinalizeAt/20*time.Duration(n.i) {
-		return base.VersionFirst
+	if plan := n.w.plan; plan.FailoverAfter == 0 || n.w.now < plan.FinalizeAt+plan.FinalizeAt/20*time.Duration(n.i) {
+		return base.VersionOldest
 	}
-	if n.w.plan.FailoverAfter > 0 {
-		return base.VersionPatience
-	}
-	return base.VersionLogFormats
+	return base.VersionPatience
 }
 
 // drawLocks replaces some workloads by locks.

@@ -77,7 +77,7 @@ func (s *leaseExecutor) Propose(key []byte, cmd *kvpb.Command) (proto.Message, e
 
 // proposeWrite proposes the client's command, as a transaction over several ranges if the router would.
 func (s *leaseExecutor) proposeWrite(key []byte, cmd *kvpb.Command) (proto.Message, error) {
-	may := s.g.p.store.AllowsTxns() && txn.Supports(cmd)
+	may := txn.Supports(cmd)
 	if d := s.g.cache.Find(s.ks, key); !may || d == nil || !txn.Exceeds(cmd, d) {
 		m, err := s.do(&call{key: key, req: s.caller.req, write: true, data: s.caller.data}) // the bytes that were recorded for the client
 		if !may || !isSeveral(err) {
@@ -89,9 +89,6 @@ func (s *leaseExecutor) proposeWrite(key []byte, cmd *kvpb.Command) (proto.Messa
 	s.g.countTxn(err)
 	return m, err
 }
-
-// AllowsTxns implements lease.Executor.
-func (s *leaseExecutor) AllowsTxns() (bool, error) { return s.g.p.store.AllowsTxns(), nil }
 
 // Each implements lease.Executor. A coroutine makes one step at a time.
 func (*leaseExecutor) Each(n int, do func(i int)) {

@@ -136,7 +136,7 @@ func (n *node) start() {
 	p.store, err = store.New(store.Config{
 		Engine: p.eng, Node: n.id, Incarnation: n.incarnation, Loops: 1, Seed: n.rand.Uint64(),
 		Clock: func() base.Instant { return n.clock.read(w.now) }, LogKeepEntries: uint64(w.plan.LogKeep), HibernateAfter: w.plan.HibernateAfter, DeleteBytes: deleteBytes,
-		SegmentBytes: w.plan.SegmentBytes, ClusterVersion: n.clusterVersion(), OnFatal: p.fatal,
+		SegmentBytes: w.plan.segmentBytes(), ClusterVersion: n.clusterVersion(), OnFatal: p.fatal,
 	})
 	if err == nil {
 		p.store.SetFailoverAfter(map[base.KeyspaceID]time.Duration{0: w.plan.FailoverAfter})

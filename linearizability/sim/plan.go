@@ -1,6 +1,9 @@
 package sim
 
-import "time"
+import (
+	"cmp"
+	"time"
+)
 
 // PlanVersion is the version of Plan's JSON encoding. Files of other versions are rejected, since they would run differently.
 const PlanVersion = 1
@@ -38,10 +41,10 @@ type Plan struct {
 
 	LogKeep int // entries kept in a log; a small number makes snapshots frequent
 
-	// SegmentBytes is the size of a log segment; a small one makes them expire often. Nodes start with the old log formats. If SegmentBytes is not 0,
-	// they change to the new ones, one by one, after FinalizeAt.
-	SegmentBytes int           `json:",omitempty"`
-	FinalizeAt   time.Duration `json:",omitempty"`
+	// SegmentBytes is the size of a log segment; a small one makes them expire often. The default is 8192.
+	SegmentBytes int `json:",omitempty"`
+	// FinalizeAt is when the nodes begin to learn, one by one, of the cluster version that FailoverAfter needs.
+	FinalizeAt time.Duration `json:",omitempty"`
 
 	Network NetworkPlan
 	Disk    DiskPlan
@@ -87,3 +90,5 @@ type Fault struct {
 
 // Leader as the Node of a Fault means the leader of Range at the start of the fault.
 const Leader = -1
+
+func (p *Plan) segmentBytes() int { return cmp.Or(p.SegmentBytes, 8192) }

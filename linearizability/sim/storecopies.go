@@ -158,7 +158,7 @@ func (n *node) startStaleCopy(eng *engine.Mem) {
 		o.store, err = store.New(store.Config{
 			Engine: eng, Node: n.id, Incarnation: base.Incarnation(o.lineage.Count), Loops: 1, Seed: lineage.Newest(o.lineage).Id,
 			Clock: func() base.Instant { return n.clock.read(w.now) }, LogKeepEntries: uint64(w.plan.LogKeep),
-			SegmentBytes: w.plan.SegmentBytes, ClusterVersion: n.clusterVersion(),
+			SegmentBytes: w.plan.segmentBytes(), ClusterVersion: n.clusterVersion(),
 		})
 	}
 	if err == nil {

@@ -7,7 +7,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"github.com/cairndb/cairn/internal/base"
-	"github.com/cairndb/cairn/linearizability/workloads"
 )
 
 // Faults that aim at transactions over several ranges.
@@ -28,11 +27,6 @@ var txnKinds = []kind{
 		}
 		return disarm, true
 	}},
-}
-
-func crossesRanges(workload string) bool {
-	kind, _ := workloads.Named(workload)
-	return kind.CrossesRanges
 }
 
 // drawTxns gives some plans with faults a workload with transactions over ranges, and splits and merges its ranges. It uses a separate random stream.

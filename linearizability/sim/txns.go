@@ -116,7 +116,7 @@ func (g *gateway) countTxn(err error) {
 // startReadTxn handles the error of a read-only transaction that needs a coordinator. It returns false for other calls and errors.
 func (g *gateway) startReadTxn(c *call, err error) bool {
 	req, ok := c.req.(*pb.TxnRequest)
-	if !ok || c.write || !g.p.store.AllowsTxns() || !isSeveral(err) {
+	if !ok || c.write || !isSeveral(err) {
 		return false
 	}
 	g.startCoroutine(c.ks, c, "transactions", func(co *coroutine) func() {

@@ -67,9 +67,6 @@ type Find func(key []byte) *metapb.RangeDescriptor
 
 // Read is a read over several ranges.
 type Read struct {
-	// MayLock permits a transaction in place of barriers that keep expiring. All nodes must support transactions.
-	MayLock bool
-
 	ks           base.KeyspaceID
 	req          *pb.RangeRequest
 	id           raftgroup.BarrierID
@@ -326,7 +323,7 @@ func (r *Read) retry() []Request {
 	}
 	var ambiguous *base.Ambiguous
 	switch r.tries++; {
-	case r.tries < multiRangeTries && r.MayLock && r.phase == raising && r.failedRaises%raisesPerLock == 0:
+	case r.tries < multiRangeTries && r.phase == raising && r.failedRaises%raisesPerLock == 0:
 		r.failed = nil
 		return append(asks, Request{Kind: Lock, Request: r.req})
 	case r.tries < multiRangeTries:

@@ -186,7 +186,7 @@ func TestReadEndsAfterFailedTries(t *testing.T) {
 	known := []*metapb.RangeDescriptor{{RangeId: 1, End: []byte("m")}, {RangeId: 2, Start: []byte("m")}}
 	find := func(key []byte) *metapb.RangeDescriptor { return known[min(1, bytes.Compare(key, []byte("m"))+1)] }
 	r := New(space, &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}, raftgroup.BarrierID{})
-	barriers, freed := 0, 0
+	barriers, freed, locks := 0, 0, 0
 	for {
 		for _, a := range r.Next(find) {
 			switch a.Kind {
@@ -194,6 +194,9 @@ func TestReadEndsAfterFailedTries(t *testing.T) {
 				barriers++
 				r.OnResponse(a, Response{Grant: &Grant{Node: 1, Descriptor: find(a.Key)}})
 			case BumpBlocked:
+				r.OnResponse(a, Response{Err: &base.Ambiguous{Cause: errors.New("no response")}})
+			case Lock:
+				locks++
 				r.OnResponse(a, Response{Err: &base.Ambiguous{Cause: errors.New("no response")}})
 			case Release:
 				freed++
@@ -203,8 +206,8 @@ func TestReadEndsAfterFailedTries(t *testing.T) {
 		}
 		if _, err, done := r.Result(); done {
 			var throttled *base.Throttled
-			if !errors.As(err, &throttled) || barriers != 2*multiRangeTries || freed != barriers {
-				t.Fatalf("got error %v after %d barriers, %d of them released", err, barriers, freed)
+			if !errors.As(err, &throttled) || locks == 0 || barriers != 2*(multiRangeTries-locks) || freed != barriers {
+				t.Fatalf("got error %v after %d locks and %d barriers, %d of them released", err, locks, barriers, freed)
 			}
 			return
 		}

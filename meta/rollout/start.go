@@ -14,9 +14,6 @@ import (
 // Start returns the record that begins a rollout with a new id, or the same rollout if it is already active. For a document, the caller has checked the version,
 // and has set Features and Exempt. Errors are *base.Refused.
 func Start(asked *metapb.Rollout, id uint64, s *State, nowMicros int64) (*metapb.Operation, error) {
-	if err := s.Require(base.VersionRollouts); err != nil {
-		return nil, err
-	}
 	r := &metapb.Rollout{Kind: asked.Kind, Policy: WithDefaults(asked.Policy), Reason: asked.Reason}
 	var err error
 	switch r.Kind {

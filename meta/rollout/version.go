@@ -7,9 +7,6 @@ import (
 	"github.com/cairndb/cairn/meta/operation"
 )
 
-// Require returns a *base.Refused unless the cluster version has reached a version gate (unrelated to gates.go).
-func (s *State) Require(gate base.Version) error { return s.Version.Require(gate) }
-
 // Finalize returns the version that all members run. It goes by their records, so nodes that are down count with the binary that they announced last. Store
 // the result like a Change. Errors are *base.Refused.
 func Finalize(s *State) (base.Version, error) {

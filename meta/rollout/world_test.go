@@ -56,7 +56,7 @@ func versionName(document string, version uint64) string { return fmt.Sprint(doc
 
 // newWorld returns a cluster in three zones that has been running for a while.
 func newWorld(seed uint64, nodes int) *world {
-	w := &world{rand: rand.New(rand.NewPCG(seed, 1)), sys: &rollout.State{Version: base.VersionRollouts}, flaws: map[string]string{}, binaries: []string{firstBinary}, load: 1,
+	w := &world{rand: rand.New(rand.NewPCG(seed, 1)), sys: &rollout.State{Version: base.VersionOldest}, flaws: map[string]string{}, binaries: []string{firstBinary}, load: 1,
 		rules: newRules()}
 	for _, name := range documents {
 		w.sys.Documents = append(w.sys.Documents, &metapb.Document{Name: name, Stable: 1})

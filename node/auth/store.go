@@ -225,9 +225,6 @@ func (s *Store) Change(ctx context.Context, ks base.KeyspaceID, edit func(Realm)
 		if err := checkGrowth(before, r.Realm); err != nil {
 			return err
 		}
-		if err := sysrecords.RequireVersion(ctx, s.cfg.Sys, base.VersionSecurity); err != nil {
-			return err
-		}
 		r.Changes++
 		var t sysrecords.Txn
 		t.At(sysrecords.RealmKey(ks), revision)

@@ -45,10 +45,6 @@ func TestChangeReachesAllNodes(t *testing.T) {
 		return stores[id].cfg.Guard.rules.Load().user(base.KeyspaceDefault, name) != nil
 	}
 
-	if err := add(c.Context(), "early"); !errors.As(err, new(*base.Refused)) {
-		t.Errorf("in a cluster that may have older nodes: got %v, want a refusal", err)
-	}
-	put(sysrecords.ClusterVersionKey(), []byte(base.VersionSecurity.String()))
 	must(t, add(c.Context(), "first"))
 	if !knows(1, "first") || !knows(2, "first") || !knows(3, "first") {
 		t.Error("a change has returned before all nodes enforce it")
@@ -93,13 +89,9 @@ func TestGrantsOfAllUsersAreLimited(t *testing.T) {
 	for i := range maxUserGrants/grants + 2 { // two too many, as an earlier version may have stored them
 		must(t, addUser(full, fmt.Sprint(i)))
 	}
-	for key, value := range map[string][]byte{
-		string(sysrecords.ClusterVersionKey()):            []byte(base.VersionSecurity.String()),
-		string(sysrecords.RealmKey(base.KeyspaceDefault)): routertest.Encode(full.Realm),
-	} {
-		_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, key, string(value))
-		must(t, err)
-	}
+	key := string(sysrecords.RealmKey(base.KeyspaceDefault))
+	_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, key, string(routertest.Encode(full.Realm)))
+	must(t, err)
 	for _, step := range []struct {
 		name string
 		edit func(Realm) error

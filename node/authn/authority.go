@@ -130,9 +130,6 @@ func (a *Authority) addAuthority(r *trustpb.TrustRecord, previous *pki.Authority
 
 // InitAuthority implements trustpb.TrustServer.
 func (a *Authority) InitAuthority(ctx context.Context, _ *trustpb.InitAuthorityRequest) (*trustpb.InitAuthorityResponse, error) {
-	if err := sysrecords.RequireVersion(ctx, a.cluster, base.VersionSecurity); err != nil {
-		return nil, err
-	}
 	steps := []func(*trustpb.TrustRecord, *sysrecords.Txn) error{
 		func(r *trustpb.TrustRecord, _ *sysrecords.Txn) error {
 			if signing(r) != nil {

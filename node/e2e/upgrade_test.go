@@ -4,8 +4,11 @@ import (
 	"archive/tar"
 	"compress/gzip"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"io"
+	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
 	"strings"
@@ -13,6 +16,10 @@ import (
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/node/maintenance"
+	"github.com/cairndb/cairn/node/store"
 )
 
 // unpack extracts a .tar.gz file, whose entries all lie below one directory, into dir.
@@ -100,5 +107,63 @@ func TestStoreOfPreviousVersionOpens(t *testing.T) {
 	}
 	if policy := c.cairn("policy", "show"); !strings.Contains(policy, "7m") {
 		t.Errorf("policy: got\n%s\nwant failed_after 7m", policy)
+	}
+}
+
+// testdata/store-0.1.0.tar.gz is the same store before release 0.2.1 opened it.
+func TestTooOldStoreIsRefusedUntouched(t *testing.T) {
+	addr := freeAddrs(t, 1)[0]
+	p := newProc(t, addr, addr)
+	unpack(t, "testdata/store-0.1.0.tar.gz", p.store)
+	before := hashTree(t, p.store)
+	p.start()
+	const advice = "run release 0.2 on all nodes, then cairn upgrade finalize"
+	if code := p.wait(time.Minute); code != 10 || !strings.Contains(p.log.String(), advice) {
+		t.Errorf("got exit code %d and the log\n%s\nwant 10 and %q", code, p.log.String(), advice)
+	}
+	if after := hashTree(t, p.store); !maps.Equal(before, after) {
+		t.Errorf("the store has changed: got the files %v, want %v", after, before)
+	}
+}
+
+// hashTree returns the hashes of the files below dir. A directory has the hash of an empty file.
+func hashTree(t *testing.T, dir string) map[string][sha256.Size]byte {
+	hashes := map[string][sha256.Size]byte{}
+	mustDo(t, filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
+		var content []byte
+		if err == nil && !entry.IsDir() {
+			content, err = os.ReadFile(path)
+		}
+		hashes[path] = sha256.Sum256(content)
+		return err
+	}))
+	return hashes
+}
+
+// Release 0.2 must never find log segments in a store without a cluster version. A node therefore records a version
+// before it starts its replicas, even if no leader is there to tell it one.
+func TestStoreRecordsVersionWithoutLeader(t *testing.T) {
+	c := startCluster(t, 3)
+	c.waitReplicated(3)
+	for _, p := range c.procs {
+		p.kill()
+	}
+	p := c.procs[0]
+	takeVersion := func() (version string) {
+		eng, id, err := maintenance.OpenStopped(p.store, false, nil)
+		mustDo(t, err)
+		version, id.ClusterVersion = id.ClusterVersion, ""
+		mustDo(t, errors.Join(store.WriteIdentity(eng, id), eng.Close()))
+		return version
+	}
+	takeVersion()
+	p.start()
+	c.eventually(time.Minute, func() error { // this succeeds once the replicas run
+		_, err := run(time.Minute, "snapshot", "save", filepath.Join(t.TempDir(), "local"), "--local", "--host", p.addr)
+		return err
+	})
+	p.kill()
+	if got, want := takeVersion(), base.VersionOldest.String(); got != want {
+		t.Errorf("got the cluster version %q, want %q", got, want)
 	}
 }

@@ -38,8 +38,6 @@ type Executor interface {
 	Revision(key []byte) (int64, error)
 	// Descriptor returns the range's own descriptor.
 	Descriptor(key []byte) (*metapb.RangeDescriptor, error)
-	// AllowsTxns reports whether the cluster version allows transactions over several ranges.
-	AllowsTxns() (bool, error)
 	// DetachAll runs txn.Detach.
 	DetachAll(*kvpb.LeaseRecord) (revision int64, err error)
 	// Each calls do for 0 <= i < n, and waits for the calls. They may run in parallel, and so may their steps.
@@ -103,22 +101,16 @@ func (c Coordinator) End(ending *kvpb.LeaseRevokeResponse) (revision int64, err 
 }
 
 // detachAll deletes the keys of a lease at one revision: by one command if they lie in one range, as they usually do, and otherwise by a transaction.
-// If that is not possible, it deletes them range by range.
+// If they lie in more ranges than a transaction may have, it deletes them range by range.
 func (c Coordinator) detachAll(l *kvpb.LeaseRecord, anchorEmpty bool) (revision int64, err error) {
-	atomic, err := c.AllowsTxns()
-	if err != nil {
-		return 0, err
-	}
-	if atomic && len(l.Spans) == 1 && anchorEmpty {
+	if len(l.Spans) == 1 && anchorEmpty {
 		resp, err := c.detachRange(l, l.Spans[0].Start, l.Spans[0])
 		if _, several := errors.AsType[*base.SeveralRanges](err); !several {
 			return resp.GetRevision(), err
 		}
 	}
-	if atomic {
-		if revision, err = c.DetachAll(l); !errors.Is(err, txn.ErrTooManyRanges) {
-			return revision, err
-		}
+	if revision, err = c.DetachAll(l); !errors.Is(err, txn.ErrTooManyRanges) {
+		return revision, err
 	}
 	for _, span := range l.Spans {
 		r, err := c.detach(l, span)

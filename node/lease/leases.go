@@ -104,9 +104,6 @@ func (steps) Each(n int, do func(i int)) {
 	_ = all.Wait() // no call returns an error
 }
 
-// AllowsTxns implements Executor.
-func (s steps) AllowsTxns() (bool, error) { return s.l.router.AllowsTxns(s.ctx) }
-
 // DetachAll implements Executor.
 func (s steps) DetachAll(l *kvpb.LeaseRecord) (int64, error) {
 	return s.l.router.Detach(s.ctx, s.ks, l)

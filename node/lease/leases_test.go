@@ -309,7 +309,7 @@ func TestKeepAliveIsAnsweredWhenTheKeysAreGone(t *testing.T) {
 	ending := make(chan struct{})
 	var once sync.Once
 	c.Intercept(func(m routertest.Message) routertest.Fate { // the other ranges keep their keys
-		if !holding.Load() || !proposes(m, func(cmd *kvpb.Command) bool { return cmd.GetLeaseDetach() != nil }) {
+		if !holding.Load() || !proposes(m, func(cmd *kvpb.Command) bool { return cmd.GetTxnPrepare() != nil }) {
 			return routertest.Deliver
 		}
 		once.Do(func() { close(ending) })
@@ -371,7 +371,7 @@ func TestRevocationIsCompletedAfterCrash(t *testing.T) {
 			defer crash()
 			var steps atomic.Int64
 			c.Intercept(func(m routertest.Message) routertest.Fate {
-				if m.From != 3 || !proposes(m, func(cmd *kvpb.Command) bool { return cmd.GetLeaseRevoke() != nil || cmd.GetLeaseDetach() != nil }) {
+				if m.From != 3 || !proposes(m, func(cmd *kvpb.Command) bool { return cmd.GetLeaseRevoke() != nil || cmd.GetTxnPrepare() != nil }) {
 					return routertest.Deliver
 				}
 				if steps.Add(1) != int64(step+1) {

@@ -44,7 +44,6 @@ func (c *cluster) putUnrecorded(key string, id, granted int64) {
 // The range with the keys is intact. Other ranges have lost a lease, or its record of that range.
 func TestNoKeyOutlivesItsLeaseAfterRecovery(t *testing.T) {
 	c := newCluster(t, 3, 0)
-	c.AllowTxns()
 	c.addRange(0, 0)
 	c.addRange(1, 0)
 	intact, spanLost, regranted, lost := anchoredIn(0, 1), anchoredIn(0, 2), anchoredIn(0, 3), anchoredIn(2, 1)

@@ -1,7 +1,6 @@
 package lease_test
 
 import (
-	"slices"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -9,21 +8,19 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
+	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/rangepb"
-	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/lease"
-	"github.com/cairndb/cairn/node/router/routertest"
-	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// With transactions, the keys of a lease are deleted at one revision, wherever they lie.
+// The keys of a lease are deleted at one revision, wherever they lie.
 func TestLeaseEndsAtOneRevision(t *testing.T) {
 	for name, keys := range map[string][]string{
 		"in one other range": {"2a", "2b"}, "in two ranges of one span": {"2a", "3a"}, "also in the anchor range": {"1a", "2a"}, "in all ranges": {"0a", "1a", "2a", "3a"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := newCluster(t, 3, 4)
-			c.AllowTxns()
 			id, puts := anchoredIn(1, 7), &pb.TxnRequest{}
 			c.grant(id, 60)
 			for _, key := range keys {
@@ -42,48 +39,24 @@ func TestLeaseEndsAtOneRevision(t *testing.T) {
 	}
 }
 
-// A node that has just joined learns the cluster version from its next heartbeat. Until then, it must not delete the keys range by range.
-func TestLeaseEndWaitsForClusterVersion(t *testing.T) {
-	c := newCluster(t, 2, 4)
-	_, err := c.Nodes[1].Put(c.Context(), base.KeyspaceSys, string(sysrecords.ClusterVersionKey()), base.VersionTransactions.String())
-	must(t, err)
-	id, keys := anchoredIn(1, 7), []string{"0a", "1a", "2a"}
-	c.grant(id, 60)
-	for _, key := range keys {
-		must(t, c.put(2, key, id))
-	}
-	c.Intercept(func(m routertest.Message) routertest.Fate {
-		if slices.ContainsFunc(m.Requests, func(q *rangepb.Request) bool { return base.RangeID(q.RangeId) == base.RangeSys }) {
-			c.AllowTxns() // only once the node has asked
-		}
-		return routertest.Deliver
-	})
-	_, err = c.leases[2].Revoke(c.Context(), sharded, id)
-	must(t, err)
-	c.requireDeletedTogether(keys)
-}
+// tooManyRanges refuses transactions, as for a lease with keys in more than txn.MaxRanges ranges.
+type tooManyRanges struct{ lease.Executor }
 
-// A node that cannot read the cluster version must not take it for an old one, and delete the keys range by range.
-func TestLeaseEndFailsIfClusterVersionIsUnreadable(t *testing.T) {
-	c := newCluster(t, 2, 4)
-	id, keys := anchoredIn(1, 7), []string{"0a", "1a", "2a"}
+func (tooManyRanges) DetachAll(*kvpb.LeaseRecord) (int64, error) { return 0, txn.ErrTooManyRanges }
+
+func TestLeaseInTooManyRangesEndsRangeByRange(t *testing.T) {
+	c := newCluster(t, 1, 4)
+	id := anchoredIn(1, 7)
 	c.grant(id, 60)
-	for _, key := range keys {
-		must(t, c.put(2, key, id))
+	for _, key := range []string{"0a", "1a", "2a", "3a"} {
+		must(t, c.put(1, key, id))
 	}
-	c.Intercept(func(m routertest.Message) routertest.Fate {
-		for _, q := range m.Requests {
-			if base.RangeID(q.RangeId) == base.RangeSys {
-				q.Body = []byte{0xff} // fails at once, where a range without a leader would take seconds
-			}
-		}
-		return routertest.Deliver
-	})
-	if _, err := c.leases[2].Revoke(c.Context(), sharded, id); err == nil {
-		t.Error("Revoke: got no error")
-	}
-	if got := c.keys(); !slices.Equal(got, keys) {
-		t.Errorf("keys = %s, want %s", got, keys)
+	coordinator := c.leases[1].Coordinator(c.Context(), sharded)
+	coordinator.Executor = tooManyRanges{coordinator.Executor}
+	_, err := coordinator.Revoke(id)
+	must(t, err)
+	if got := c.keys(); len(got) != 0 {
+		t.Errorf("keys = %s, want none", got)
 	}
 }
 

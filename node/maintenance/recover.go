@@ -2,6 +2,7 @@ package maintenance
 
 import (
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"log/slog"
 	"slices"
@@ -31,6 +32,9 @@ type RecoveryApplied struct {
 // ApplyRecovery carries out the steps of a plan that concern the store in dir, whose node must be stopped. Afterwards the store rejects the lost nodes. Each
 // step is atomic and durable, so ApplyRecovery can be repeated after a crash. A dry run checks the steps and writes nothing.
 func ApplyRecovery(dir string, plan *recoverypb.Plan, dryRun bool, log *slog.Logger) (*RecoveryApplied, error) {
+	if err := CheckStoreVersion(dir); errors.Is(err, ErrStoreTooOld) { // OpenStopped explains others
+		return nil, err
+	}
 	eng, id, err := OpenStopped(dir, dryRun, log)
 	if err != nil {
 		return nil, err

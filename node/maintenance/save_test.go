@@ -76,7 +76,6 @@ func TestBackupOfManyRangesIsConsistent(t *testing.T) { synctest.Test(t, testBac
 func testBackupOfManyRanges(t *testing.T) {
 	const ranges, ks = 8200, routertest.Sharded
 	c, ctx := newCluster(t, 3), t.Context()
-	c.AllowTxns()
 	c.shardWidely(ranges)
 	c.Nodes[3].ClockSkew.Store(-60e6)
 	c.Intercept(func(routertest.Message) routertest.Fate {

@@ -28,9 +28,6 @@ func (m *Manager) SetConfig(ctx context.Context, req *clusterpb.SetConfigRequest
 		s := r.state()
 		doc := &metapb.Document{Name: req.Name}
 		proto.Merge(doc, s.Document(req.Name))
-		if err := s.Require(base.VersionRollouts); err != nil {
-			return false, err
-		}
 		if doc.Latest == 0 && len(s.Documents) >= config.MaxDocuments {
 			return false, refuse(fmt.Sprintf("the cluster has %d documents, which is the limit", len(s.Documents)), "delete one with cairn config rm")
 		}

@@ -11,12 +11,10 @@ import (
 	"github.com/cairndb/cairn/node/sysrecords"
 )
 
-// finalizedWorld returns a cluster of four nodes whose version allows rollouts.
+// finalizedWorld returns a cluster of four nodes that was finalized at the version of this release.
 func finalizedWorld(t *testing.T) (*world, *Manager) {
 	w := newWorld(t, 4, three...)
 	m := w.manager(false)
-	_, err := m.SetConfig(t.Context(), &clusterpb.SetConfigRequest{Name: "db"})
-	expectRefused(t, err, base.RefusedState, "needs cluster version 0.2")
 	for id := range uint64(4) {
 		n := w.node(t, m, id+1)
 		n.Version = base.Release

@@ -108,9 +108,6 @@ func (m *Manager) SetPolicy(ctx context.Context, req *clusterpb.SetPolicyRequest
 		return nil, nil, &base.Refused{For: base.RefusedMalformed, Reason: "missing policy"}
 	}
 	s, err := m.scope(ctx, req.Keyspace, req.Shard)
-	if err == nil && s.shard != nil {
-		err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionShardPolicies)
-	}
 	if err == nil && req.Policy.Placement.GetFailoverAfterMillis() > 0 {
 		err = sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionPatience)
 	}

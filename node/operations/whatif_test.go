@@ -6,8 +6,6 @@ import (
 	"strings"
 	"testing"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
-
 	"github.com/cairndb/cairn/api/clusterpb"
 	"github.com/cairndb/cairn/api/metapb"
 	"github.com/cairndb/cairn/internal/base"
@@ -87,8 +85,6 @@ func TestShardPolicyAppliesToOneShard(t *testing.T) {
 		return err
 	}
 	one := new(uint32(1))
-	expectRefused(t, set(one, 0, "constraints=+zone=z1:2"), base.RefusedState, "needs cluster version 0.2")
-	w.kvs[base.KeyspaceSys][string(sysrecords.ClusterVersionKey())] = &mvccpb.KeyValue{Key: sysrecords.ClusterVersionKey(), Value: []byte("0.2"), ModRevision: 1}
 	expectRefused(t, set(one, 0, "constraints=+zone=mars"), base.RefusedState, "cannot satisfy")
 	expectRefused(t, set(one, 0, "replicas=5"), base.RefusedMalformed, "same number of replicas")
 	if err := set(new(uint32(2)), 0, "constraints=+zone=z1:2"); err == nil || !strings.Contains(err.Error(), "no shard orders/2") {

@@ -10,16 +10,12 @@ import (
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/desc"
 	"github.com/cairndb/cairn/meta/route"
-	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // Convert takes a single keyspace to another stage of its conversion to a sharded one. It returns when the index shows that, and is idempotent.
 func (m *Keyspaces) Convert(ctx context.Context, name string, to metapb.Conversion) error {
 	ks, err := m.Find(ctx, name)
 	if err != nil {
-		return err
-	}
-	if err := sysrecords.RequireVersion(ctx, m.cfg.Cluster, base.VersionTransactions); err != nil {
 		return err
 	}
 	resp, err := m.cfg.Cluster.Write(ctx, ks, nil, &kvpb.Command{Body: &kvpb.Command_Convert{Convert: &kvpb.Convert{To: to}}})

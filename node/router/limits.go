@@ -12,8 +12,6 @@ const (
 	// maxCommandBytes keeps a log entry within a frame, with room for other messages. An entry that the leader cannot send blocks all later writes of its
 	// range. The size of writes is checked earlier, but reads of a sharded keyspace also propose commands with their keys.
 	maxCommandBytes = base.MaxFrameBytes - 1<<20
-	// versionPoll is how often a request checks whether this node has stored the cluster's version, which takes up to a second.
-	versionPoll = 20 * time.Millisecond
 	// indexPage limits the descriptors in one read of the index: about 100 KB.
 	indexPage = 1000
 	// subsumedRanges limits the subsumed ranges that a node remembers, to redirect requests for them.

@@ -84,7 +84,6 @@ func (r *Router) newBarrier() raftgroup.BarrierID {
 
 // runMultiRange runs a read of several ranges to completion.
 func (r *Router) runMultiRange(ctx context.Context, ks base.KeyspaceID, read *multirange.Read) (*pb.RangeResponse, error) {
-	read.MayLock = r.store.AllowsTxns()
 	find := func(key []byte) *metapb.RangeDescriptor { return r.routes.find(ks, key) }
 	type answered struct {
 		ask    multirange.Request

@@ -177,11 +177,7 @@ func (r *Router) Write(ctx context.Context, ks base.KeyspaceID, key []byte, cmd 
 	for q := newRequest(ks, key); ; {
 		to, err := r.next(ctx, q) // finds the range, or waits for a leader after a failure
 		// This precedes the check of err, which may be a range's refusal of a command that needs several ranges.
-		several := r.exceeds(cmd, to.desc)
-		if !several && txn.Supports(cmd) {
-			several, err = r.needsCoordinator(ctx, q.Keyspace, err)
-		}
-		if several {
+		if r.exceeds(cmd, to.desc) || txn.Supports(cmd) && r.needsCoordinator(ctx, q.Keyspace, err) {
 			return coordinate(ctx, r, q.Keyspace, func(x txn.Executor) (proto.Message, error) { return txn.Write(x, cmd) })
 		}
 		if err != nil {
@@ -251,8 +247,8 @@ func (r *Router) Range(ctx context.Context, ks base.KeyspaceID, req *pb.RangeReq
 // ReadTxn evaluates a read-only transaction.
 func (r *Router) ReadTxn(ctx context.Context, ks base.KeyspaceID, req *pb.TxnRequest) (*pb.TxnResponse, error) {
 	out := &pb.TxnResponse{}
-	several, err := r.needsCoordinator(ctx, ks, r.read(ctx, ks, eval.FirstKey(req), req, out))
-	if several {
+	err := r.read(ctx, ks, eval.FirstKey(req), req, out)
+	if r.needsCoordinator(ctx, ks, err) {
 		return coordinate(ctx, r, ks, func(x txn.Executor) (*pb.TxnResponse, error) { return txn.Run(x, req) })
 	}
 	return out, err

@@ -1,7 +1,6 @@
 package router
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"sync"
@@ -15,54 +14,29 @@ import (
 	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/meta/txn"
-	"github.com/cairndb/cairn/node/sysrecords"
 	"github.com/cairndb/cairn/node/tracing"
 )
 
 // Transactions over several ranges. meta/txn contains the protocol. This file sends its commands, and recovers transactions whose coordinator has failed.
 // A client's request gets here from Router.write or Router.ReadTxn, which call coordinate if its keys lie in several ranges.
 
-// Detach deletes all keys of an ending lease at one revision, which it returns. It requires AllowsTxns.
+// Detach deletes all keys of an ending lease at one revision, which it returns.
 func (r *Router) Detach(ctx context.Context, ks base.KeyspaceID, lease *kvpb.LeaseRecord) (revision int64, err error) {
 	return coordinate(ctx, r, ks, func(x txn.Executor) (int64, error) { return txn.Detach(x, lease) })
 }
 
 // exceeds reports whether a command must run as a transaction over several ranges, judging by the range of its first key, which may be nil.
 func (r *Router) exceeds(cmd *kvpb.Command, first *metapb.RangeDescriptor) bool {
-	return txn.Supports(cmd) && base.KeyspaceID(first.GetKeyspaceId()) >= base.KeyspaceDefault && r.store.AllowsTxns() && txn.Exceeds(cmd, first)
+	return txn.Supports(cmd) && base.KeyspaceID(first.GetKeyspaceId()) >= base.KeyspaceDefault && txn.Exceeds(cmd, first)
 }
 
-// needsCoordinator reports whether a transaction that one range has refused must run as a transaction over several. If
-// not, it returns the error for the client.
-func (r *Router) needsCoordinator(ctx context.Context, ks base.KeyspaceID, refusal error) (bool, error) {
+// needsCoordinator reports whether a transaction that one range has refused must run as a transaction over several.
+func (r *Router) needsCoordinator(ctx context.Context, ks base.KeyspaceID, refusal error) bool {
 	if refusal == nil || ks < base.KeyspaceDefault {
-		return false, refusal
+		return false
 	}
-	if _, several := errors.AsType[*base.SeveralRanges](refusal); several {
-		allowed, err := r.AllowsTxns(ctx)
-		return allowed, cmp.Or(err, refusal)
-	}
-	return r.store.AllowsTxns() && r.mayBeBehind(ctx, ks, refusal), refusal
-}
-
-// AllowsTxns reports whether the cluster version allows transactions over several ranges. It waits if only this node lacks the version, which it learns from
-// its next heartbeat after it has joined or the upgrade was finalized. It returns an error if it cannot find out.
-func (r *Router) AllowsTxns(ctx context.Context) (bool, error) {
-	if r.store.AllowsTxns() {
-		return true, nil
-	}
-	version, err := sysrecords.ClusterVersion(ctx, r)
-	if err != nil || version.Less(base.VersionTransactions) {
-		return false, err
-	}
-	for !r.store.AllowsTxns() {
-		select {
-		case <-time.After(versionPoll):
-		case <-ctx.Done():
-			return false, ctx.Err()
-		}
-	}
-	return true, nil
+	_, several := errors.AsType[*base.SeveralRanges](refusal)
+	return several || r.mayBeBehind(ctx, ks, refusal)
 }
 
 // coordinate runs a transaction on a goroutine that outlives ctx, so that a client that goes away leaves no locks behind.

@@ -42,7 +42,6 @@ func newSlowCluster(t *testing.T, ranges int) (c *routertest.Cluster, keys []str
 		c.AddRange(d)
 		keys = append(keys, string('0'+rune(i)))
 	}
-	c.AllowTxns()
 	return c, keys
 }
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -16,19 +15,16 @@ import (
 
 	"github.com/cairndb/cairn/api/kvpb"
 	"github.com/cairndb/cairn/api/metapb"
-	"github.com/cairndb/cairn/api/rangepb"
 	"github.com/cairndb/cairn/internal/base"
 	"github.com/cairndb/cairn/kv/eval"
 	"github.com/cairndb/cairn/meta/txn"
 	"github.com/cairndb/cairn/node/router/routertest"
-	"github.com/cairndb/cairn/node/sysrecords"
 )
 
 // newTxnCluster returns a cluster with the ranges of "0", "1" and "2" on three nodes, and a fourth node without a range.
 func newTxnCluster(t *testing.T) (*routertest.Cluster, *routertest.Node) {
 	c := routertest.New(t, 4, nil)
 	c.Shard(3)
-	c.AllowTxns()
 	return c, c.Nodes[4]
 }
 
@@ -142,15 +138,6 @@ func TestTxnInOneRangeIsOneCommand(t *testing.T) {
 	_, err := transact(c.Context(), coordinator, putAll("x", "1a", "1b"))
 	if got := c.Requests(propose, read) - before; err != nil || got != 1 {
 		t.Errorf("got %d requests, %v; want one", got, err)
-	}
-}
-
-func TestTxnOverRangesNeedsClusterVersion(t *testing.T) {
-	c := routertest.New(t, 2, nil)
-	c.Shard(2)
-	_, err := transact(c.Context(), c.Nodes[1], putAll("x", "0a", "1a"))
-	if _, ok := errors.AsType[*base.SeveralRanges](err); !ok {
-		t.Errorf("got %v, want a *base.SeveralRanges", err)
 	}
 }
 
@@ -299,19 +286,4 @@ func TestClientLeavesBeforeCommit(t *testing.T) {
 		t.Errorf("values = %q, want none", got)
 	}
 	awaitFinished(c)
-}
-
-// A node that has just joined does not know the cluster's version yet.
-func TestTxnWaitsForClusterVersion(t *testing.T) {
-	c := routertest.New(t, 2, nil)
-	c.Shard(2)
-	put(t, c, c.Nodes[1], base.KeyspaceSys, string(sysrecords.ClusterVersionKey()), base.VersionTransactions.String())
-	c.Intercept(func(m routertest.Message) routertest.Fate {
-		if slices.ContainsFunc(m.Requests, func(q *rangepb.Request) bool { return base.RangeID(q.RangeId) == base.RangeSys && q.Kind == read }) {
-			c.AllowTxns() // only once the node has asked
-		}
-		return routertest.Deliver
-	})
-	_, err := transact(c.Context(), c.Nodes[2], &pb.TxnRequest{Success: []*pb.RequestOp{putOp("0", "a"), putOp("1", "b")}})
-	must(t, err)
 }

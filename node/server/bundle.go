@@ -1,7 +1,6 @@
 package server
 
 import (
-	"context"
 	"errors"
 	"io"
 	"slices"
@@ -51,7 +50,7 @@ func (s *clusterService) Bundle(req *clusterpb.BundleRequest, stream grpc.Server
 	return errors.Join(policiesErr, operationsErr, addMessages(out, "policies.jsonl", policies...), addMessages(out, "operations.jsonl", operations...))
 }
 
-// relayBundle sends the files of another node. Of an older version it sends the status and the latest events, and then returns an error that says so.
+// relayBundle sends the files of another node.
 func (s *clusterService) relayBundle(req *clusterpb.BundleRequest, out bundleStream) error {
 	members := s.services.node().Members.Nodes()
 	i := slices.IndexFunc(members, func(r *metapb.NodeRecord) bool { return r.NodeId == req.NodeId })
@@ -70,26 +69,10 @@ func (s *clusterService) relayBundle(req *clusterpb.BundleRequest, out bundleStr
 			err = out.Send(part)
 		}
 	}
-	switch {
-	case errors.Is(err, io.EOF):
+	if errors.Is(err, io.EOF) {
 		return nil
-	case status.Code(err) == codes.Unimplemented:
-		return s.olderBundle(out.Context(), members[i], req.SinceUnixMicros, out)
 	}
 	return err
-}
-
-func (s *clusterService) olderBundle(ctx context.Context, n *metapb.NodeRecord, since int64, out bundleStream) error {
-	st, err := s.services.askNode(ctx, n, &clusterpb.NodeStatusRequest{Ranges: true, Events: &clusterpb.ListEventsRequest{Filter: &eventpb.Filter{SinceUnixMicros: since}}})
-	if err != nil {
-		return err
-	}
-	events := st.Events.GetEvents()
-	st.Events = nil
-	if err := errors.Join(addMessages(out, "events.jsonl", events...), addMessages(out, "status.json", st)); err != nil {
-		return err
-	}
-	return status.Errorf(codes.Unimplemented, "its version %s has no flight recorder: only its status and its latest events were collected", n.Version)
 }
 
 func (b bundleStream) add(name string, data []byte) error {

@@ -15,24 +15,27 @@ import (
 	"github.com/cairndb/cairn/raftgroup"
 )
 
-// appender writes the Append effects of a pass into one batch, so that the HardStates, entries, suffix deletions and replica IDs of all
-// ranges become durable together. If segmented is set, the entries go to the log segments instead, after the batch is durable.
+// appender writes the Append effects of a pass into one batch, so that the HardStates, suffix deletions and replica IDs
+// of all ranges become durable together. The entries go to the log segments, after the batch is durable.
 type appender struct {
-	eng  engine.Engine
-	hard map[base.RangeID]termVote // last HardState written, to detect a new term or vote
-	buf  []byte
-
-	tails     *Tails
-	segmented bool
+	eng   engine.Engine
+	hard  map[base.RangeID]termVote // last HardState written, to detect a new term or vote
+	buf   []byte
+	tails *Tails
 }
 
 type termVote struct{ term, vote uint64 }
 
-// write puts the appends into b. It reports whether the batch must be synced before messages that depend on it are sent. A commit index
-// alone need not be synced: the replica can learn it again.
+// write puts the appends into b. It reports whether the batch must be synced before messages that depend on it are sent.
 func (a *appender) write(b engine.Writer, appends []raftgroup.Append) (mustSync bool, err error) {
 	for i := range appends {
-		s, err := a.writeOne(b, &appends[i])
+		ap := &appends[i]
+		if ap.HardState != nil {
+			// The HardState becomes durable before the entries, so its commit index could refer to entries that a crash
+			// loses. The replica can learn the commit index again.
+			ap.HardState = &raftpb.HardState{Term: ap.HardState.Term, Vote: ap.HardState.Vote}
+		}
+		s, err := a.writeOne(b, ap)
 		if err != nil {
 			return false, err
 		}
@@ -51,10 +54,6 @@ func (a *appender) writeOne(b engine.Writer, ap *raftgroup.Append) (mustSync boo
 		}
 		mustSync = true
 	}
-	if ap.HardState != nil && a.segmented {
-		// The HardState becomes durable before the entries, so its commit index could refer to entries that a crash loses.
-		ap.HardState = &raftpb.HardState{Term: ap.HardState.Term, Vote: ap.HardState.Vote}
-	}
 	if ap.HardState != nil {
 		if err := a.setProto(b, keys.RaftHardState(ap.Range), ap.HardState); err != nil {
 			return false, err
@@ -65,17 +64,12 @@ func (a *appender) writeOne(b engine.Writer, ap *raftgroup.Append) (mustSync boo
 			a.hard[ap.Range], mustSync = tv, true
 		}
 	}
-	if len(ap.Entries) > 0 && a.segmented {
+	if len(ap.Entries) > 0 {
 		needed, err := a.prepareTail(b, ap)
 		if err != nil {
 			return false, err
 		}
 		mustSync = mustSync || needed
-	} else if len(ap.Entries) > 0 {
-		mustSync = true
-		if err := a.appendEntries(b, ap); err != nil {
-			return false, err
-		}
 	}
 	if t := ap.Truncate; t != nil {
 		if err := b.Set(keys.RaftTruncated(ap.Range), uintBytes(uintBytes(nil, t.Index), t.Term)); err != nil {
@@ -103,7 +97,7 @@ func (a *appender) prepareTail(b engine.Writer, ap *raftgroup.Append) (mustSync 
 // appendTails appends the entries to the segments, and returns their end position, or 0 if there are none. The log writes them only when the function
 // `after` has returned. It waits for the engine's sync, so that a new term or vote is durable first.
 func (a *appender) appendTails(appends []raftgroup.Append, after func() error) (end segments.Position, err error) {
-	for i := 0; a.segmented && i < len(appends); i++ {
+	for i := range appends {
 		id, entries := appends[i].Range, appends[i].Entries
 		if len(entries) == 0 {
 			continue
@@ -128,15 +122,12 @@ func (a *appender) truncateEntries(b engine.Writer, ap *raftgroup.Append) error 
 	return b.DeleteRange(keys.RaftLogSpan(ap.Range).Start, keys.RaftLogEntry(ap.Range, ap.Truncate.Index+1))
 }
 
-func (a *appender) appendEntries(b engine.Writer, ap *raftgroup.Append) error {
-	for _, e := range ap.Entries {
-		if err := a.setProto(b, keys.RaftLogEntry(ap.Range, e.GetIndex()), e); err != nil {
+// writeEntries writes entries to the part of a log that is in the engine.
+func (a *appender) writeEntries(b engine.Writer, id base.RangeID, entries []*raftpb.Entry) error {
+	for _, e := range entries {
+		if err := a.setProto(b, keys.RaftLogEntry(id, e.GetIndex()), e); err != nil {
 			return err
 		}
-	}
-	last := ap.Entries[len(ap.Entries)-1].GetIndex()
-	if ap.OldLast > last {
-		return b.DeleteRange(keys.RaftLogEntry(ap.Range, last+1), keys.RaftLogEntry(ap.Range, ap.OldLast+1))
 	}
 	return nil
 }

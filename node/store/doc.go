@@ -10,10 +10,10 @@
 // Each loop has three goroutines. The worker steps the loop and never waits for a sync. The syncer waits until the log is durable. The
 // applier evaluates committed commands. All decisions are made in raftgroup and meta/apply; this package does the I/O.
 //
-// Order: new entries go to the log segments (tails.go), or to the engine while the cluster version is below base.VersionLogFormats. All
-// other state goes to the engine, and a new term or vote is durable there before the entries that follow it are written. A loop's appends
-// are reported durable in the order of their sequence numbers. A crash keeps a prefix of the engine's WAL, so a truncation or an applied
-// index never survives without the earlier writes to the engine.
+// Order: new entries go to the log segments (tails.go). All other state goes to the engine, and a new term or vote is
+// durable there before the entries that follow it are written. A loop's appends are reported durable in the order of
+// their sequence numbers. A crash keeps a prefix of the engine's WAL, so a truncation or an applied index never
+// survives without the earlier writes to the engine.
 //
 // Errors: an engine error is final. The store stops, leaves the data on disk as it is, and calls Config.OnFatal. Pending writes end
 // with base.Ambiguous.

@@ -75,7 +75,7 @@ func (w *worker) moveEntries(x *expiry) error {
 		}
 		entries, err := w.tails.read(id, t.first)
 		if err == nil {
-			err = w.appender.appendEntries(b, &raftgroup.Append{Range: id, Entries: entries})
+			err = w.appender.writeEntries(b, id, entries)
 		}
 		if err != nil {
 			return err

@@ -15,13 +15,8 @@ import (
 	"github.com/cairndb/cairn/meta/lineage"
 )
 
-// A store starts with the layout firstFormat, and gets a newer one only when the cluster version allows that (Disk.SetClusterVersion). So the previous binary can
-// open it until the upgrade is finalized. Stores with a newer format than FormatVersion are rejected.
-const (
-	firstFormat = 1
-	// FormatVersion adds StoreIdentity.cluster_version and the log segments, which binaries of version 0.1 would ignore.
-	FormatVersion = 2
-)
+// FormatVersion is the layout of a store. Stores with a newer one are rejected.
+const FormatVersion = 2
 
 // ReadIdentity returns the stored identity, or nil if there is none.
 func ReadIdentity(r engine.Reader) (*metapb.StoreIdentity, error) {
@@ -53,7 +48,7 @@ func OpenIdentity(eng engine.Engine) (*metapb.StoreIdentity, *metapb.Lineage, er
 	if !known {
 		id.StoreUuid = make([]byte, 16)
 		rand.Read(id.StoreUuid) // never fails: crypto/rand
-		id.Format = firstFormat
+		id.Format = FormatVersion
 		if err := setProto(b, keys.StoreIdentity(), id); err != nil {
 			return nil, nil, err
 		}

@@ -59,7 +59,7 @@ func newHandCluster(b testing.TB, ranges int) *handCluster {
 		must(b, commitSync(batch))
 		c.stores[i], err = New(Config{
 			Engine: eng, Node: base.NodeID(i + 1), Incarnation: 1, Loops: 1, Seed: uint64(i), Clock: func() base.Instant { return c.now },
-			ClusterVersion: base.VersionLogFormats, OnFatal: func(err error) { b.Error(err) },
+			OnFatal: func(err error) { b.Error(err) },
 		})
 		must(b, err)
 		c.stores[i].Observe(Observers{Replicas: []ReplicaObserver{onReplicaChanged(func(ch raftgroup.StateChange) {

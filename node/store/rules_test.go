@@ -63,7 +63,7 @@ func TestFollowerAcknowledgesDurableEntries(t *testing.T) {
 	}
 	cl.put(l, base.RangeDefault)
 	pass()
-	if cl.outcomes[0] != 0 || f[0].disk.(*memDisk).eng.Unsynced() == 0 {
+	if cl.outcomes[0] != 0 || len(f[0].worker().syncer.queue) == 0 {
 		t.Fatalf("both followers' disks stalled: got %d acknowledged writes, want 0", cl.outcomes[0])
 	}
 	before := c.checked
@@ -100,7 +100,7 @@ func TestLeaderCommitsDurableEntries(t *testing.T) {
 	}
 }
 
-// The hard state, the entries, the deletion of a replaced suffix and the replica id are written in one synced batch.
+// The hard state, the deletion of a replaced suffix and the replica id are written in one synced batch.
 func TestAppendIsOneBatch(t *testing.T) {
 	eng := engine.NewMem()
 	cache, err := newEntryCache(1 << 20)
@@ -127,15 +127,19 @@ func TestAppendIsOneBatch(t *testing.T) {
 	hard := func(term, vote, commit uint64) *raftpb.HardState {
 		return &raftpb.HardState{Term: new(term), Vote: new(vote), Commit: new(commit)}
 	}
+	moved := eng.NewBatch() // as from an expired segment
+	must(t, a.writeEntries(moved, 7, entries(5, 1, 5)))
+	must(t, commitSync(moved))
 	write(true,
-		raftgroup.Append{Range: 7, ReplicaID: 3, HardState: hard(5, 1, 0), Entries: entries(5, 1, 5)},
+		raftgroup.Append{Range: 7, ReplicaID: 3, HardState: hard(5, 1, 0)},
 		raftgroup.Append{Range: 8, ReplicaID: 2, HardState: hard(2, 2, 0)})
 	write(false, raftgroup.Append{Range: 7, HardState: hard(5, 1, 2)}) // only a commit index
 	write(true, raftgroup.Append{Range: 7, HardState: hard(6, 2, 2), Entries: entries(6, 3, 3), OldLast: 5})
 	write(false, raftgroup.Append{Range: 7, Truncate: &raftgroup.TruncatedState{Index: 2, Term: 5}})
 	write(true, raftgroup.Append{Range: 7, HardState: hard(6, 3, 2)}) // another vote
 	want := []string{
-		"{0 0 <nil> {0 0} 0}", "{3 0 5.1.0 {0 0} 5}", "{3 0 5.1.2 {0 0} 5}", "{3 0 6.2.2 {0 0} 3}", "{3 0 6.2.2 {2 5} 3}", "{3 0 6.3.2 {2 5} 3}",
+		"{0 0 <nil> {0 0} 0}", "{3 0 5.1.0 {0 0} 5}", "{3 0 5.1.0 {0 0} 5}",
+		"{3 0 6.2.0 {0 0} 2}", "{3 0 6.2.0 {2 5} 2}", "{3 0 6.3.0 {2 5} 2}",
 	}
 	if eng.Unsynced() != len(want)-1 {
 		t.Fatalf("got %d batches, want %d", eng.Unsynced(), len(want)-1)
@@ -150,9 +154,6 @@ func TestAppendIsOneBatch(t *testing.T) {
 		if got := fmt.Sprintf("{%d %d %s %v %d}", l.ReplicaID, l.Tombstone, hs, l.Truncated, l.LastIndex); got != w {
 			t.Errorf("after %d batches: got %s, want %s", k, got, w)
 		}
-	}
-	if term, err := store.Term(7, 3); err != nil || term != 6 {
-		t.Errorf("term of entry 3: got %d, error %v; want 6", term, err)
 	}
 	write(true, raftgroup.Append{Range: 7, Destroy: 9})
 	if l, err := store.Load(7); err != nil || l.ReplicaID != 0 || l.Tombstone != 9 || l.LastIndex != 0 {
@@ -176,7 +177,7 @@ func TestSnapshotInstallationIsAtomic(t *testing.T) {
 		c.healOnly(l, c.others(l)[1])
 	}
 	n.start()
-	old, err := (&logStore{eng: n.eng, cache: n.s.cache}).Load(id)
+	old, err := (&logStore{eng: n.eng, tails: n.worker().tails, cache: n.s.cache}).Load(id)
 	must(t, err)
 	disk := n.disk.(*pebbleOn).disk
 	var mu sync.Mutex // compactions write to the disk in the background
@@ -207,7 +208,7 @@ func TestSnapshotInstallationIsAtomic(t *testing.T) {
 			t.Fatalf("crash image %d: %v", i, err)
 		}
 		n.checkImage(eng, id)
-		l, err := (&logStore{eng: eng, cache: n.s.cache}).Load(id)
+		l, err := n.logsIn(eng).Load(id)
 		must(t, err)
 		installed := l.Truncated.Index > old.LastIndex
 		if installed != (l.Applied > old.LastIndex) || l.ReplicaID != old.ReplicaID || installed && (l.Truncated.Index != l.Applied || l.HardState.GetCommit() < l.Applied) {
@@ -288,7 +289,7 @@ func TestTombstonePreventsOldReplica(t *testing.T) {
 	c.change(l, to, err)
 	c.heal(5 * time.Second)
 	load := func(r engine.Engine) raftgroup.Loaded {
-		ld, err := (&logStore{eng: r, cache: n.s.cache}).Load(id)
+		ld, err := n.logsIn(r).Load(id)
 		must(t, err)
 		return ld
 	}

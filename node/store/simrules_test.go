@@ -13,6 +13,13 @@ import (
 
 // These checks run at every step of a simulation on engine.Mem, which provides the state after a crash.
 
+// logsIn returns the Raft logs that a start would find in an image of the disk.
+func (n *simNode) logsIn(img engine.Engine) *logStore {
+	tails, err := ReadTails(img)
+	must(n.c.t, err)
+	return &logStore{eng: img, tails: tails}
+}
+
 // checkSent checks that a response reports only durable state: the vote, the appended entries, the term and the replica id.
 func (n *simNode) checkSent(frame []byte, to base.NodeID) {
 	t := n.c.t
@@ -25,7 +32,7 @@ func (n *simNode) checkSent(frame []byte, to base.NodeID) {
 			continue
 		}
 		if left == nil {
-			left = &logStore{eng: n.disk.(*memDisk).eng.Crash(0), cache: n.s.cache}
+			left = n.logsIn(n.disk.(*memDisk).eng.Crash(0))
 		}
 		l, err := left.Load(ms[i].Range)
 		must(t, err)
@@ -57,7 +64,8 @@ func (n *simNode) checkImages() {
 
 func (n *simNode) checkImage(img engine.Engine, id base.RangeID) {
 	t := n.c.t
-	l, err := (&logStore{eng: img, cache: n.s.cache}).Load(id)
+	logs := n.logsIn(img)
+	l, err := logs.Load(id)
 	must(t, err)
 	if l.ReplicaID == 0 {
 		if _, err := img.Get(keys.RangeDescriptor(id)); !errors.Is(err, engine.ErrNotFound) {
@@ -82,7 +90,7 @@ func (n *simNode) checkImage(img engine.Engine, id base.RangeID) {
 	}
 	term := l.Truncated.Term
 	for i := l.Truncated.Index + 1; i <= l.LastIndex; i++ {
-		now, err := (&logStore{eng: img}).Term(id, i)
+		now, err := logs.Term(id, i)
 		must(t, err)
 		if now < term || now > l.HardState.GetTerm() {
 			t.Fatalf("%s: entry %d of %s: got term %d, want it between %d and %d", n.id, i, id, now, term, l.HardState.GetTerm())

@@ -140,7 +140,7 @@ func (n *simNode) start() {
 	n.eng = n.disk.open(t)
 	var err error
 	n.s, err = New(Config{
-		Engine: n.eng, Node: n.id, Incarnation: n.incarnation, Loops: 1,
+		Engine: n.eng, Node: n.id, Incarnation: n.incarnation, Loops: 1, SegmentBytes: 8192,
 		OnFatal: func(err error) { t.Errorf("%s: %v", n.id, err) },
 	})
 	must(t, err)
@@ -148,7 +148,8 @@ func (n *simNode) start() {
 	n.checkers = append(n.checkers, checker)
 	w := n.worker()
 	w.loop, err = raftgroup.NewLoop(raftgroup.Config{
-		Node: n.id, Incarnation: n.incarnation, Seed: n.c.rand.Uint64(), Store: &logStore{eng: n.eng, cache: n.s.cache},
+		Node: n.id, Incarnation: n.incarnation, Seed: n.c.rand.Uint64(),
+		Store:          &logStore{eng: n.eng, tails: w.tails, cache: n.s.cache},
 		LogKeepEntries: 6, LogKeepBytes: 1 << 20,
 	}, n.c.now)
 	must(t, err)
@@ -182,7 +183,7 @@ func (n *simNode) crash(all bool) {
 	if n.c.check {
 		n.checkImages()
 	}
-	if mem, ok := n.disk.(*memDisk); ok {
+	if mem, ok := n.disk.(*memDisk); ok && !all {
 		mem.crash(n.c.t, n.c.rand, all) // before the waits, which would sync
 		n.stop()
 	} else {

@@ -193,7 +193,7 @@ func TestSplitKeepsStateOfRightReplica(t *testing.T) {
 				}
 				return
 			}
-			if right, err = (&logStore{eng: n.eng}).Load(rightRange); err != nil || right.HardState.GetTerm() < c.term || right.Applied < 10 {
+			if right, err = (&logStore{eng: n.eng, tails: n.s.worker(rightRange).tails}).Load(rightRange); err != nil || right.HardState.GetTerm() < c.term || right.Applied < 10 {
 				t.Errorf("right replica: got %+v, error %v; want at least term %d", right, err, c.term)
 			}
 		})

@@ -137,9 +137,7 @@ type Store struct {
 	failovers     failoverLog
 	failoverAfter atomic.Pointer[map[base.KeyspaceID]time.Duration]
 
-	newFormats atomic.Bool   // see SetClusterVersion
-	allowsTxns atomic.Bool   // likewise
-	leadDelays atomic.Bool   // likewise
+	leadDelays atomic.Bool   // see SetClusterVersion
 	patient    atomic.Bool   // likewise
 	emptied    atomic.Int64  // how often a worker has emptied an expired segment
 	inUse      atomic.Bool   // see SetInUse
@@ -199,15 +197,9 @@ func New(cfg Config) (*Store, error) {
 	return s, nil
 }
 
-// SetClusterVersion allows the formats of a finalized version. The version must be stored durably before, and be passed in the Config of all later
+// SetClusterVersion allows the features of a finalized version. The version must be stored durably before, and be passed in the Config of all later
 // starts.
 func (s *Store) SetClusterVersion(v base.Version) {
-	if !v.Less(base.VersionLogFormats) {
-		s.newFormats.Store(true)
-	}
-	if !v.Less(base.VersionTransactions) {
-		s.allowsTxns.Store(true)
-	}
 	if !v.Less(base.VersionLeadDelays) {
 		s.leadDelays.Store(true)
 	}

@@ -18,14 +18,13 @@ import (
 
 // logWorld makes the appends of a loop itself, and compares the stored logs with a model.
 type logWorld struct {
-	t       *testing.T
-	rand    *base.Rand
-	eng     *engine.Mem
-	version base.Version
-	h       *Stepped
-	w       *worker
-	term    uint64
-	logs    [3]modelLog
+	t    *testing.T
+	rand *base.Rand
+	eng  *engine.Mem
+	h    *Stepped
+	w    *worker
+	term uint64
+	logs [3]modelLog
 
 	segmentBytes int
 }
@@ -41,7 +40,7 @@ func (m *modelLog) last() uint64 { return m.truncated + uint64(len(m.terms)) }
 
 func (x *logWorld) start() {
 	s, err := New(Config{
-		Engine: x.eng, Node: 1, Incarnation: 1, Loops: 1, Seed: x.rand.Uint64(), SegmentBytes: x.segmentBytes, ClusterVersion: x.version,
+		Engine: x.eng, Node: 1, Incarnation: 1, Loops: 1, Seed: x.rand.Uint64(), SegmentBytes: x.segmentBytes,
 		OnFatal: func(err error) { x.t.Error(err) },
 	})
 	must(x.t, err)
@@ -157,11 +156,7 @@ func TestLogsSurviveCrashes(t *testing.T) {
 		for id := range base.RangeID(3) {
 			x.replace(id)
 		}
-		for step := range 300 {
-			if step == 30 {
-				x.version = base.VersionLogFormats
-				x.h.s.SetClusterVersion(x.version)
-			}
+		for range 300 {
 			x.step()
 		}
 		if files, _ := x.eng.Segments().List(); len(files) == 0 || files[0] <= 1 {
@@ -196,7 +191,7 @@ func (x *logWorld) step() {
 
 // A split is applied without a sync. If the replica knew the leader's term before, its first entries come without a HardState.
 func TestFirstEntriesWaitForTheSplit(t *testing.T) {
-	x := &logWorld{t: t, rand: base.NewRand(1), eng: engine.NewMem(), version: base.VersionLogFormats, term: apply.InitialTerm, segmentBytes: 4096}
+	x := &logWorld{t: t, rand: base.NewRand(1), eng: engine.NewMem(), term: apply.InitialTerm, segmentBytes: 4096}
 	x.start()
 	x.replace(0)
 	x.append(0, false) // creates the segment, which syncs the engine
@@ -223,7 +218,7 @@ func TestLoadCommitsAllButTheLastConfChange(t *testing.T) {
 	for i, kind := range []raftpb.EntryType{normal, change, normal, change, normal} {
 		ap.Entries = append(ap.Entries, &raftpb.Entry{Index: new(uint64(apply.InitialIndex + 1 + i)), Term: new(uint64(apply.InitialTerm)), Type: kind.Enum()})
 	}
-	must(t, (&appender{}).appendEntries(b, ap))
+	must(t, (&appender{}).writeEntries(b, ap.Range, ap.Entries))
 	must(t, commitSync(b))
 	if l, err := (&logStore{eng: eng}).Load(7); err != nil || l.HardState.GetCommit() != apply.InitialIndex+2 {
 		t.Errorf("got the commit index %d, error %v; want %d", l.HardState.GetCommit(), err, apply.InitialIndex+2)

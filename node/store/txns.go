@@ -28,9 +28,6 @@ type unfinishedTxn struct {
 	recovering bool
 }
 
-// AllowsTxns reports whether the cluster version allows transactions over several ranges.
-func (s *Store) AllowsTxns() bool { return s.allowsTxns.Load() }
-
 // TxnsAppeared returns a channel that receives a value when the store has unfinished transactions again, after it had none.
 func (s *Store) TxnsAppeared() <-chan struct{} { return s.txns.appeared }
 

@@ -66,10 +66,6 @@ func (w *worker) run() {
 // of the next pass if no event arrives earlier.
 func (w *worker) pass(inspect func(*raftgroup.Effects)) (wake base.Instant, err error) {
 	ev, calls := w.box.take()
-	if !w.appender.segmented && w.s.newFormats.Load() {
-		w.appender.segmented = true
-		w.loop.BatchCommands()
-	}
 	eff, err := w.loop.Step(w.s.Now(), ev)
 	if err != nil {
 		return 0, err

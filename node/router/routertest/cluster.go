@@ -133,13 +133,6 @@ func (c *Cluster) newNode(id base.NodeID) *Node {
 	return n
 }
 
-// AllowTxns raises the cluster version of all nodes to one with transactions over ranges.
-func (c *Cluster) AllowTxns() {
-	for _, n := range c.Nodes {
-		n.Store.SetClusterVersion(base.VersionTransactions)
-	}
-}
-
 // Stop stops a node as if it had crashed, except that its parts finish what they are doing.
 func (c *Cluster) Stop(id base.NodeID) {
 	c.Disconnect(id)

@@ -1,0 +1,73 @@
+package maintenance
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/cairndb/cairn/api/metapb"
+	"github.com/cairndb/cairn/internal/base"
+	"github.com/cairndb/cairn/kv/engine"
+	"github.com/cairndb/cairn/node/store"
+	"github.com/cairndb/cairn/node/sysrecords"
+)
+
+// ErrStoreTooOld reports a store that has not reached the cluster version base.VersionOldest.
+var ErrStoreTooOld = errors.New("the store has not reached cluster version 0.2, and was left unchanged: " +
+	"run release 0.2 on all nodes, then cairn upgrade finalize, and then start this release again")
+
+// CheckStoreVersion returns ErrStoreTooOld if this release must not write to the store in dir, which need not exist.
+// It changes nothing, whereas opening a store for writing replaces some of its files.
+func CheckStoreVersion(dir string) error {
+	if !engine.LacksSegments(dir) { // log segments came with version 0.2
+		return nil
+	}
+	eng, err := engine.OpenPebble(engine.PebbleConfig{Dir: dir, ReadOnly: true, OnFatal: func(error) {}})
+	if err != nil {
+		return err
+	}
+	defer eng.Close()
+	if old, err := isTooOld(eng); err != nil || !old {
+		return err
+	}
+	return ErrStoreTooOld
+}
+
+// isTooOld judges a store without log segments. Version 0.1 recorded no cluster version in the identity. But a store
+// also lacks it after a restore, and in release 0.2 for about a second after its node has founded or joined a cluster.
+func isTooOld(r engine.Reader) (bool, error) {
+	id, err := store.ReadIdentity(r)
+	if err != nil || id.GetClusterId() == 0 || id.ClusterVersion != "" {
+		return false, err
+	}
+	held, err := Hold(r, nil, id.ClusterCreatedUnixMicros)
+	if err != nil {
+		return false, err
+	}
+	if len(held.Replicas(base.KeyspaceSys)) > 0 {
+		return hasOldRecords(held)
+	}
+	if len(held.Keyspaces()) > 0 {
+		return true, nil // nothing shows the version, and a node usually learns it before it gets replicas
+	}
+	book, err := store.ReadAddressBook(r)
+	return slices.ContainsFunc(book.Nodes, runsOldRelease), err
+}
+
+// hasOldRecords reports whether `sys` shows a cluster that is too old. A new cluster gets its version together with the
+// record of its first node.
+func hasOldRecords(held *Held) (bool, error) {
+	ctx := context.Background() // Held never waits
+	version, err := sysrecords.ClusterVersion(ctx, held)
+	if err != nil {
+		return false, err
+	}
+	start, end := sysrecords.NodeSpan()
+	nodes, err := sysrecords.List(ctx, held, start, end)
+	return len(nodes) > 0 && version.Less(base.VersionOldest), err
+}
+
+func runsOldRelease(n *metapb.NodeRecord) bool {
+	version, err := base.ParseRelease(n.Version)
+	return err == nil && version.Less(base.VersionOldest) && n.State == metapb.NodeState_NODE_STATE_ACTIVE
+}
