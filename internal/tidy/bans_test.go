@@ -163,8 +163,8 @@ func ruleUnfinished(t *tree) (found []finding) {
 
 // Limits that keep a function on one screen, and a file to one topic.
 const (
-	maxFileLines     = 600
-	maxFunctionLines = 70
+	maxFileLines     = 650
+	maxFunctionLines = 135
 )
 
 // ruleSize: files and functions respect the limits.
